@@ -13,6 +13,7 @@ use clap::{ArgMatches, Args as _, FromArgMatches as _};
 use std::ffi::OsString;
 use std::io::{IsTerminal as _, Write as _};
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{self as unix, UnixDatagram};
 use std::path::{Path, PathBuf};
@@ -48,6 +49,15 @@ pub(crate) struct ServeArgs {
     /// Address for clients of ZooKeeper, such as 127.0.0.1:2181
     #[arg(long, env = "TENURE_ZOOKEEPER", value_name = "HOST:PORT")]
     zookeeper: Option<String>,
+    /// Shortest session timeout that a client of ZooKeeper gets
+    #[arg(long, env = "TENURE_ZOOKEEPER_MIN_SESSION_TIMEOUT", default_value = "4s", value_parser = duration, value_name = "DURATION")]
+    zookeeper_min_session_timeout: Duration,
+    /// Longest session timeout that a client of ZooKeeper gets
+    #[arg(long, env = "TENURE_ZOOKEEPER_MAX_SESSION_TIMEOUT", default_value = "40s", value_parser = duration, value_name = "DURATION")]
+    zookeeper_max_session_timeout: Duration,
+    /// Most connections to the port for ZooKeeper from one address [default: all that the port has]
+    #[arg(long, env = "TENURE_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", value_name = "N")]
+    zookeeper_max_client_connections: Option<NonZeroU32>,
     /// Address that clients should use [default: the listen address]
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
@@ -394,7 +404,8 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         allowed_hosts insecure memory_soft_limit memory_hard_limit max_request_bytes max_txn_ops max_txn_keys
         max_txn_answer_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
         audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
-        watch_progress_interval check_networks
+        watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
+        zookeeper_max_client_connections
     })
 }
 

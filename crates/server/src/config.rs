@@ -1,6 +1,7 @@
 //! The settings of a member. `startup.rs` checks them and derives what each part needs.
 
 use std::net::SocketAddr;
+use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
@@ -29,6 +30,11 @@ pub struct Config {
     pub listen: String,
     /// Where clients of ZooKeeper connect.
     pub zookeeper: Option<String>,
+    /// The range of session timeouts that clients of ZooKeeper get.
+    pub zookeeper_min_session_timeout: Duration,
+    pub zookeeper_max_session_timeout: Duration,
+    /// Connections to that port from one address. `None`: as many as the port has places.
+    pub zookeeper_max_client_connections: Option<NonZeroU32>,
     /// The address for clients; the listen address if `None`.
     pub advertise: Option<String>,
     /// Where other members connect. The port is opened once there are any.
@@ -107,6 +113,9 @@ impl Default for Config {
             data_dir: PathBuf::from("tenure-data"),
             listen: "127.0.0.1:2379".to_owned(),
             zookeeper: None,
+            zookeeper_min_session_timeout: Duration::from_secs(4),
+            zookeeper_max_session_timeout: Duration::from_secs(40),
+            zookeeper_max_client_connections: None,
             advertise: None,
             peer_listen: "127.0.0.1:2380".to_owned(),
             peer_advertise: None,
