@@ -17,7 +17,7 @@ use crate::limits::places::{Full, Holder, Place, Places};
 use crate::limits::probe_targets::Targets;
 use crate::limits::rates::Rates;
 use crate::limits::shared::SharedValues;
-use crate::metrics::WatchFacts;
+use crate::metrics::{WatchFacts, ZooKeeperFacts};
 use crate::peers::{PeerTls, Peers};
 use crate::reach;
 
@@ -117,6 +117,7 @@ pub(crate) struct Settings {
     pub(crate) fragment_bytes: usize,
     pub(crate) watch_progress: Duration,
     pub(crate) watches: WatchFacts,
+    pub(crate) zookeeper: ZooKeeperFacts,
     pub(crate) shared_values: Arc<SharedValues>,
 }
 
@@ -160,6 +161,7 @@ pub(crate) fn settings(
         rates: Rates::default(),
         fragment_bytes: config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES,
         watch_progress: config.watch_progress_interval,
+        zookeeper: ZooKeeperFacts::default(),
         watches: WatchFacts::default(),
         shared_values: Arc::default(),
     }

@@ -5,6 +5,8 @@
 //! dashboards work.
 
 use std::fmt::Write as _;
+use std::net::SocketAddr;
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
@@ -15,6 +17,16 @@ pub(crate) struct WatchFacts {
     pub(crate) watchers: AtomicU64,
     pub(crate) slow_watchers: AtomicU64,
     pub(crate) events: AtomicU64,
+}
+
+/// Counters of the port for ZooKeeper's clients.
+#[derive(Debug, Default)]
+pub(crate) struct ZooKeeperFacts {
+    /// Not set if there is no such port.
+    pub(crate) address: OnceLock<SocketAddr>,
+    /// Connections with a session.
+    pub(crate) connections: Counter,
+    pub(crate) watches: Counter,
 }
 
 /// The ticks of schedules that this member has proposed as the leader.

@@ -373,6 +373,11 @@ impl Machine {
         Ok(node)
     }
 
+    /// The number of nodes, including the root and ZooKeeper's own. Zero until the tree is used.
+    pub fn node_count(&self) -> u64 {
+        self.objects.indexes.nodes
+    }
+
     /// The names of the children of a node, in order.
     pub fn node_children(&self, path: &str) -> Vec<&str> {
         let prefix = if path == "/" { "/".to_owned() } else { format!("{path}/") };

@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::entry::tree::Node;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
 use crate::tables::jobs::JobIndex;
 use crate::tables::queue_settings::first_settings;
@@ -17,6 +18,8 @@ pub(crate) struct Indexes {
     pub(crate) jobs: JobIndex,
     pub(crate) lock_events: LockEventIndex,
     pub(crate) schedules: ScheduleIndex,
+    /// The number of nodes in the tree.
+    pub(crate) nodes: u64,
 }
 
 impl Indexes {
@@ -42,6 +45,10 @@ impl Indexes {
                 (None, None) => {}
             },
             LockEvents::KIND => self.lock_events.note(key, both(old, new)),
+            Node::KIND => {
+                self.nodes += u64::from(new.is_some());
+                take_from(&mut self.nodes, u64::from(old.is_some()));
+            }
             Schedule::KIND => self.schedules.note(key, both(old, new)),
             _ => {}
         }

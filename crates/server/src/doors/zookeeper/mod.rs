@@ -81,7 +81,6 @@ pub(crate) struct ZooKeeper {
 pub(crate) struct Facts {
     received: AtomicU64,
     sent: AtomicU64,
-    watches: AtomicU64,
     /// Microseconds from a request to its answer.
     longest: AtomicU64,
     total: AtomicU64,
@@ -121,6 +120,7 @@ impl From<Failure> for End {
 
 impl ZooKeeper {
     pub(crate) fn new(port: Port, address: SocketAddr, context: Context) -> Self {
+        context.settings.zookeeper.address.get_or_init(|| address);
         Self { port, address, context, facts: Facts::default() }
     }
 
@@ -183,6 +183,8 @@ impl ZooKeeper {
             renewed: Instant::now(),
             out: BytesMut::new(),
         };
+        let counts = &self.context.settings.zookeeper;
+        counts.connections.add(1);
         let ended = client.serve(frames, &mut writer).await;
         // The client gets what was answered before.
         let goodbye = async {
@@ -190,7 +192,8 @@ impl ZooKeeper {
             writer.shutdown().await
         };
         let _ = timeout(GOODBYE, goodbye).await;
-        self.facts.watches.fetch_sub(client.counted as u64, Ordering::Relaxed);
+        counts.connections.sub(1);
+        counts.watches.sub(client.counted as u64);
         ended
     }
 }
@@ -586,7 +589,7 @@ impl Client<'_> {
 
     fn count_watches(&mut self) {
         let now = self.watches.len();
-        self.facts.watches.fetch_add((now as u64).wrapping_sub(self.counted as u64), Ordering::Relaxed);
+        self.own.settings.zookeeper.watches.add((now as u64).wrapping_sub(self.counted as u64));
         self.counted = now;
     }
 

@@ -33,7 +33,7 @@ pub(super) async fn answer(word: &str, server: &ZooKeeper) -> Result<String, End
             Role::Leader => "leader",
             _ => "follower",
         };
-        let nodes = 1 + view.machine.nodes_below("/").count();
+        let nodes = view.machine.node_count();
         (mode, nodes, view.machine.revision().0, status.name)
     };
     let (mode, nodes, zxid, name) = own.heavy_query(true, read).await?;
@@ -42,14 +42,18 @@ pub(super) async fn answer(word: &str, server: &ZooKeeper) -> Result<String, End
     let (received, sent) = (load(&facts.received), load(&facts.sent));
     // Whole milliseconds, as older clients expect.
     let (mean, longest) = (load(&facts.total) / received.max(1) / 1_000, load(&facts.longest) / 1_000);
-    let connections = server.port.connections.get();
+    let connections = own.settings.zookeeper.connections.get();
     let mut out = String::new();
     // Writing to a text cannot fail.
     let _ = match word {
         "isro" => write!(out, "rw"),
         "envi" => writeln!(out, "Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC"),
         "wchs" => {
-            writeln!(out, "{connections} connections watching {0} paths\nTotal watches:{0}", load(&facts.watches))
+            writeln!(
+                out,
+                "{connections} connections watching {0} paths\nTotal watches:{0}",
+                own.settings.zookeeper.watches.get()
+            )
         }
         "crst" => {
             for count in [&facts.received, &facts.sent, &facts.longest, &facts.total] {
@@ -76,7 +80,7 @@ pub(super) async fn answer(word: &str, server: &ZooKeeper) -> Result<String, End
                 ("packets_sent", sent.to_string()),
                 ("num_alive_connections", connections.to_string()),
                 ("znode_count", nodes.to_string()),
-                ("watch_count", load(&facts.watches).to_string()),
+                ("watch_count", own.settings.zookeeper.watches.get().to_string()),
             ];
             lines.iter().try_for_each(|(key, value)| writeln!(out, "zk_{key}\t{value}"))
         }
