@@ -316,10 +316,10 @@ impl Dispatcher {
             }
             let room = state.open.len() - state.waits < OPEN_MAX;
             tokio::select! {
-                permit = link.requests.reserve(), if !state.unsent.is_empty() => match permit {
-                    Ok(permit) => permit.send(v1::Requests { requests: state.next_message() }),
-                    Err(_) => break "the stream was closed".to_owned(),
-                },
+                // If the stream is closed, the replies say why: it may have been refused.
+                Ok(permit) = link.requests.reserve(), if !state.unsent.is_empty() => {
+                    permit.send(v1::Requests { requests: state.next_message() });
+                }
                 taken = self.queue.recv_many(waiting, MESSAGE_REQUESTS), if room => {
                     if taken == 0 {
                         return;

@@ -240,6 +240,38 @@ fn client(addresses: &[SocketAddr], timeout_ms: u64) -> Client {
     Client::with_options(&endpoints, ClientOptions::default().timeout(Duration::from_millis(timeout_ms))).unwrap()
 }
 
+/// The stream is already closed when the client wants to send its first request. The reason is in
+/// the replies, and must not be reported as a member that cannot be reached.
+#[tokio::test]
+async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (address, connections) = (listener.local_addr().unwrap(), Arc::new(Mutex::new(0)));
+    let counted = Arc::clone(&connections);
+    tokio::spawn(async move {
+        while let Ok((socket, _)) = listener.accept().await {
+            *counted.lock().unwrap() += 1;
+            tokio::spawn(async move {
+                let mut connection = h2::server::handshake(socket).await.unwrap();
+                while let Some(Ok((request, mut respond))) = connection.accept().await {
+                    // The client sends its request when it also has the answer about the status.
+                    let delay = if request.uri().path().ends_with("/Stream") { 0 } else { 20 };
+                    tokio::spawn(async move {
+                        tokio::time::sleep(Duration::from_millis(delay)).await;
+                        let head = http::Response::builder().header("content-type", "application/grpc");
+                        let mut send = respond.send_response(head.body(()).unwrap(), false).unwrap();
+                        let unauthenticated = [("grpc-status".parse().unwrap(), 16.into())];
+                        send.send_trailers(http::HeaderMap::from_iter(unauthenticated)).unwrap();
+                    });
+                }
+            });
+        }
+    });
+    for tries in 1..=20 {
+        let error = client(&[address], 60_000).get("k").await.unwrap_err();
+        assert_eq!((error.code(), *connections.lock().unwrap()), (Some(Code::Unauthenticated), tries), "{error}");
+    }
+}
+
 #[tokio::test]
 async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
     let ids = Arc::new(Mutex::new(Vec::new()));
