@@ -2,6 +2,7 @@
 //! other clients.
 
 use crate::caller::Caller;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
@@ -52,16 +53,20 @@ fn assert_all(found: &[KeyValue], keys: usize, len: usize) {
 }
 
 /// Sends small puts from another client until `over`, and returns the longest duration.
-async fn worst_put(fixture: &Fixture, over: &AtomicBool) -> Duration {
-    let mut kv = Caller::new(fixture.channel().await);
-    let mut worst = Duration::ZERO;
-    while !over.load(Ordering::Relaxed) {
-        let begun = Instant::now();
-        kv.call(pb::PutRequest { key: "other".into(), value: "v".into(), ..Default::default() }).await.unwrap();
-        worst = worst.max(begun.elapsed());
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    worst
+async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
+    let (mut kv, over) = (Caller::new(fixture.channel().await), over.clone());
+    // In a task of its own, or it would also measure how long the test needs for its checks.
+    let puts = tokio::spawn(async move {
+        let mut worst = Duration::ZERO;
+        while !over.load(Ordering::Relaxed) {
+            let begun = Instant::now();
+            kv.call(pb::PutRequest { key: "other".into(), value: "v".into(), ..Default::default() }).await.unwrap();
+            worst = worst.max(begun.elapsed());
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+        worst
+    });
+    puts.await.unwrap()
 }
 
 /// The value of a metric.
@@ -120,7 +125,7 @@ async fn a_large_range_arrives_whole_while_others_write() {
     let fixture = Fixture::start().await;
     let (keys, len) = (600, 100_000);
     fill(&fixture, keys, len).await;
-    let over = AtomicBool::new(false);
+    let over = Arc::new(AtomicBool::new(false));
     let reads = async {
         let mut kv = Caller::new(fixture.channel().await);
         let answer = kv.call(all()).await.unwrap().into_inner();
@@ -194,7 +199,7 @@ async fn unread_ranges_cost_little_and_end() {
     let mut client = deaf_client(&fixture).await;
     let answers = ask(&mut client, "/etcdserverpb.KV/Range", &all(), 300).await;
     until("some wait", &fixture, HELD, |held| held > 1e6).await;
-    let over = AtomicBool::new(false);
+    let over = Arc::new(AtomicBool::new(false));
     let ends = async {
         let mut most = 0.0_f64;
         let mut refused = 0;
