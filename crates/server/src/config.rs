@@ -171,7 +171,7 @@ pub struct FrontConfig {
     /// Host names by which browsers may call this member, besides the names that no attacker can
     /// own; see `sites.rs`.
     pub allowed_hosts: Vec<String>,
-    /// Open connections. A further one gets the place of an idle one, or waits (`places.rs`).
+    /// Open connections of all ports. A further one gets the place of an idle one, or waits.
     pub connections_max: usize,
     /// Open calls of one connection.
     pub streams_max: u32,

@@ -147,9 +147,8 @@ impl Server {
         tasks.push(tokio::spawn(majority::watch_leader(own.clone())));
         tasks.push(tokio::spawn(certs::ends::watch(certificates_of_operator(&config))));
         let zookeeper = zookeeper_listener(&config)?;
-        let ports = 1 + more.len() + for_metrics.len() + usize::from(zookeeper.is_some());
         let zookeeper_tls = tls.clone();
-        let front = front(&config, &own_peer, tls, &context, audit.as_ref(), ports)?;
+        let front = front(&config, &own_peer, tls, &context, audit.as_ref())?;
         let pages = front.pages();
         let clients = std::iter::once(listener).chain(more).map(|listener| (front.clone(), listener));
         let all: Vec<_> = clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
@@ -260,14 +259,13 @@ fn door_tls(
     DoorTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
 }
 
-/// All services, for this number of ports.
+/// All services.
 fn front(
     config: &Config,
     own_peer: &str,
     tls: Option<Arc<DoorTls>>,
     context: &Context,
     audit: Option<&Arc<Audit>>,
-    ports: usize,
 ) -> Result<Front, StartError> {
     let mut router = Router::new();
     etcd::mount(&mut router, context);
@@ -278,8 +276,7 @@ fn front(
     let front = FrontConfig {
         allowed_hosts: reach::own_names(config, own_peer),
         message_bytes_max: config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES,
-        // Each port has its own limit.
-        connections_max: places_for_clients(config.front.connections_max).div_ceil(ports),
+        connections_max: places_for_clients(config.front.connections_max),
         ..config.front.clone()
     };
     let health = context.clone().into_member();

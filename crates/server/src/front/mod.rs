@@ -27,7 +27,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::Instant;
 
-use self::places::Places;
+use self::places::{AllPlaces, Places};
 pub(crate) use self::places::{OpenCall, Usage};
 pub(crate) use self::tls::DoorTls;
 pub(crate) use self::tls::{Barred, Opened};
@@ -62,13 +62,18 @@ pub(crate) struct Port {
     pub(crate) account: Arc<Account>,
     pub(crate) connections: Counter,
     pub(crate) stop: Stop,
+    places: Arc<AllPlaces>,
 }
 
 impl Port {
-    /// A port with its own account, or with that of another port.
-    pub(crate) fn new(config: FrontConfig, tls: Option<Arc<DoorTls>>, account: Option<Arc<Account>>) -> Self {
-        let account = account.unwrap_or_else(|| Account::new(config.buffer_bytes_max));
-        Self { config, tls, account, connections: Counter::default(), stop: Stop::default() }
+    pub(crate) fn new(config: FrontConfig, tls: Option<Arc<DoorTls>>) -> Self {
+        let (account, places) = (Account::new(config.buffer_bytes_max), Arc::default());
+        Self { config, tls, account, connections: Counter::default(), stop: Stop::default(), places }
+    }
+
+    /// Another port, which shares the limits, the places and the account of this one.
+    pub(crate) fn sibling(&self, tls: Option<Arc<DoorTls>>) -> Self {
+        Self { account: self.account.clone(), places: self.places.clone(), ..Self::new(self.config.clone(), tls) }
     }
 }
 
@@ -98,7 +103,7 @@ pub(crate) async fn serve<P: Protocol>(
     stop: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let port = protocol.port();
-    let mut places = Places::new(port.config.connections_max);
+    let mut places = Places::new(port.config.connections_max, port.places.clone());
     // A connection that has no place yet. While it waits, others wait in the backlog of the
     // kernel.
     let mut waiting = None;

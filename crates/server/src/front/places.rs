@@ -4,9 +4,12 @@
 //! a new connection gets the place of an idle one: one without a call for [`IDLE`], or for
 //! [`UNUSED`] if it never had a call. A connection with an open call keeps its place, and the new
 //! one waits. The address of a client does not matter, because behind a proxy all have the same.
+//!
+//! All ports share the places. A few are reserved for each, so that the clients of one protocol
+//! cannot lock out those of another, or the operator.
 
 use std::collections::HashMap;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
@@ -69,27 +72,51 @@ struct Place {
     is_going: bool,
 }
 
+/// How many listeners share the places, and how many they have taken.
+#[derive(Default)]
+pub(super) struct AllPlaces {
+    listeners: AtomicUsize,
+    taken: AtomicUsize,
+}
+
+/// The places of one listener.
 pub(super) struct Places {
     max: usize,
+    all: Arc<AllPlaces>,
     open: HashMap<Id, Place>,
     warned_at: Option<Instant>,
 }
 
+impl Drop for Places {
+    fn drop(&mut self) {
+        self.all.listeners.fetch_sub(1, Ordering::Relaxed);
+        self.all.taken.fetch_sub(self.open.len(), Ordering::Relaxed);
+    }
+}
+
 impl Places {
-    pub(super) fn new(max: usize) -> Self {
-        Self { max, open: HashMap::new(), warned_at: None }
+    /// `max` is the limit for all listeners together.
+    pub(super) fn new(max: usize, all: Arc<AllPlaces>) -> Self {
+        all.listeners.fetch_add(1, Ordering::Relaxed);
+        Self { max, all, open: HashMap::new(), warned_at: None }
     }
 
     pub(super) fn is_full(&self) -> bool {
-        self.open.len() >= self.max
+        let listeners = self.all.listeners.load(Ordering::Relaxed);
+        let reserved = self.max.div_ceil(8 * listeners);
+        let for_others = if self.open.len() < reserved { 0 } else { reserved * (listeners - 1) };
+        self.all.taken.load(Ordering::Relaxed) + for_others >= self.max
     }
 
     pub(super) fn take(&mut self, usage: Arc<Usage>, task: AbortHandle) {
+        self.all.taken.fetch_add(1, Ordering::Relaxed);
         self.open.insert(task.id(), Place { usage, task, calls: (0, 0), since: Instant::now(), is_going: false });
     }
 
     pub(super) fn give_back(&mut self, task: Id) {
-        self.open.remove(&task);
+        if self.open.remove(&task).is_some() {
+            self.all.taken.fetch_sub(1, Ordering::Relaxed);
+        }
     }
 
     /// Closes every connection without an open call.
@@ -127,7 +154,7 @@ impl Places {
         idle.truncate(self.max.div_ceil(32));
         if self.is_full() && self.warned_at.is_none_or(|warned_at| now - warned_at >= WARN_AGAIN) {
             self.warned_at = Some(now);
-            let max = self.max;
+            let max = self.open.len();
             tracing::warn!(
                 "all {max} places for connections of clients are taken: idle ones are closed to make room. \
                  Raise the limit of open files (ulimit -n) to get more places"
@@ -147,8 +174,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn one_port_may_take_most_places_but_not_all() {
+        let all = Arc::new(AllPlaces::default());
+        let mut ports = [(); 3].map(|()| Places::new(240, all.clone()));
+        let mut tasks = tokio::task::JoinSet::new();
+        for places in &mut ports {
+            while !places.is_full() {
+                places.take(Arc::default(), tasks.spawn(std::future::pending::<()>()));
+            }
+        }
+        assert_eq!(ports.map(|places| places.open.len()), [220, 10, 10]);
+    }
+
+    #[tokio::test]
     async fn the_idle_go_and_the_busy_stay() {
-        let mut places = Places::new(3);
+        let mut places = Places::new(3, Arc::default());
         let mut tasks = tokio::task::JoinSet::new();
         let mut open = |places: &mut Places| {
             let usage = Arc::new(Usage::default());

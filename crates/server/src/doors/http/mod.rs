@@ -106,7 +106,7 @@ impl Front {
             openapi: OnceLock::new(),
             figures: Figures::default(),
             sites: Sites::new(&config.allowed_hosts),
-            port: Port::new(config, tls, None),
+            port: Port::new(config, tls),
             router,
             calls,
             health,
@@ -123,7 +123,7 @@ impl Front {
             openapi: OnceLock::new(),
             figures: Figures::default(),
             sites: Sites::new(&self.app.config.allowed_hosts),
-            port: Port::new(self.app.config.clone(), None, Some(self.app.account.clone())),
+            port: self.app.port.sibling(None),
             router: Router::new(),
             calls: HashMap::new(),
             health: self.app.health.clone(),
@@ -134,7 +134,7 @@ impl Front {
 
     /// A port for another protocol, with the limits and the account of this one.
     pub(crate) fn port(&self, tls: Option<Arc<DoorTls>>) -> Port {
-        Port::new(self.app.config.clone(), tls, Some(self.app.account.clone()))
+        self.app.port.sibling(tls)
     }
 
     /// Serves connections until `stop` is ready, then lets calls finish for the grace and returns.

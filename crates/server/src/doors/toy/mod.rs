@@ -100,7 +100,7 @@ async fn a_protocol_needs_only_this_folder() {
     let folder = tempfile::tempdir().unwrap();
     let config = crate::Config { data_dir: folder.path().into(), listen: "127.0.0.1:0".into(), ..Default::default() };
     let server = crate::Server::start(config).await.unwrap();
-    let toy = Arc::new(Toy { port: Port::new(Default::default(), None, None), handle: server.driver.handle.clone() });
+    let toy = Arc::new(Toy { port: Port::new(Default::default(), None), handle: server.driver.handle.clone() });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move { crate::front::serve(&toy, listener, std::future::pending()).await });
