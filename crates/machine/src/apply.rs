@@ -463,7 +463,7 @@ impl Commit<'_> {
             Op::SessionCheckpoint { session, token, remaining_ms } => {
                 Ok(self.session_checkpoint(*session, *token, *remaining_ms))
             }
-            Op::TreeConnect { session, secret } => self.tree_connect(*session, *secret),
+            Op::TreeConnect { session, secret, seen } => self.tree_connect(*session, *secret, *seen),
             Op::Tree(write) => self.tree_write(write),
             Op::Explain => self.explain(),
             Op::Require(condition) => self.require(condition),

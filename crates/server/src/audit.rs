@@ -491,7 +491,7 @@ impl Entry {
     /// Writes the line of a call that has ended with a gRPC code. `answer` is the start of its
     /// answer, with the whole header.
     pub(crate) fn end(&self, code: &str, is_refused: bool, answer: &[u8]) {
-        if self.what == What::Read && !self.audit.logs_reads && !is_refused {
+        if !self.is_logged(is_refused) {
             return;
         }
         let method = self.method();
@@ -502,6 +502,19 @@ impl Entry {
                 let _ = names.collect(&method.input(), request, DEPTH);
             }
         });
+    }
+
+    /// The same for a call that has no protobuf message, and is about these paths of nodes.
+    pub(crate) fn end_with_paths(&self, code: &str, is_refused: bool, revision: Option<u64>, paths: &[Box<str>]) {
+        if self.is_logged(is_refused) {
+            self.write(code, is_refused, revision, |names| {
+                paths.iter().for_each(|it| names.put("path", it.as_bytes()))
+            });
+        }
+    }
+
+    fn is_logged(&self, is_refused: bool) -> bool {
+        self.what != What::Read || self.audit.logs_reads || is_refused
     }
 
     /// Writes a line for a watch that was refused on a stream that continues.

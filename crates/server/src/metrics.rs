@@ -26,7 +26,14 @@ pub(crate) struct ZooKeeperFacts {
     pub(crate) address: OnceLock<SocketAddr>,
     /// Connections with a session.
     pub(crate) connections: Counter,
-    pub(crate) watches: Counter,
+    /// Connections that were closed because their address has too many.
+    pub(crate) refused_connections: Counter,
+    pub(crate) received: Counter,
+    /// Answers and events.
+    pub(crate) sent: Counter,
+    /// The time from requests to their answers, in microseconds: the sum and the longest.
+    pub(crate) latency: Counter,
+    pub(crate) latency_max: AtomicU64,
 }
 
 /// The ticks of schedules that this member has proposed as the leader.

@@ -160,7 +160,8 @@ impl Server {
             serving.push(async move { front.serve(listener, stopped).await }.boxed());
         }
         if let Some((address, listener)) = zookeeper {
-            let protocol = Arc::new(ZooKeeper::new(pages.port(zookeeper_tls), address, context.clone()));
+            let protocol = Arc::new(ZooKeeper::new(pages.port(zookeeper_tls), address, context.clone(), &config));
+            tasks.push(tokio::spawn(protocol.clone().keep_balance()));
             serving.push(async move { front::serve(&protocol, listener, stopped).await }.boxed());
         }
         let front = tokio::spawn(async move { try_join_all(serving).await.map(drop) });

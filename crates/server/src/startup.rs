@@ -79,6 +79,10 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if let Err(why) = sites::check(&config.allowed_hosts).and(Targets::new(&config.check_networks, [0; 2]).map(drop)) {
         return wrong(&why);
     }
+    let (shortest, longest) = (config.zookeeper_min_session_timeout, config.zookeeper_max_session_timeout);
+    if shortest.as_millis() == 0 || shortest > longest || longest.as_millis() > i32::MAX as u128 {
+        return wrong("--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most 24d");
+    }
     if config.max_txn_ops == 0 {
         return wrong("--max-txn-ops must be at least 1");
     }

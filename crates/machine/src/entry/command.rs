@@ -359,10 +359,16 @@ coded_enum! {
         } = 19,
 
         /// A client of the tree connects to its session, which has this secret. From now on its
-        /// older connection cannot write.
+        /// older connection cannot write. The answer has the token of the new connection.
+        ///
+        /// A member that has stalled may send this after the client has given up on it and gone
+        /// to another one. So the session stays where it is, and the token is 0, if the client
+        /// has not seen its newest connection.
         TreeConnect {
             session: SessionId,
             secret: [u8; 16],
+            /// The newest revision that the client knows. With 0 the session always moves.
+            seen: Revision,
         } = 20,
         Tree(Box<TreeWrite>) = 21,
 

@@ -25,6 +25,13 @@ coded_struct! {
     }
 }
 
+impl AclEntry {
+    /// Gives these permissions to every client.
+    pub fn anyone(perms: u32) -> Self {
+        Self { perms, scheme: "world".into(), id: "anyone".into() }
+    }
+}
+
 coded_enum! {
     /// What the newest change of a node was.
     #[derive(Copy, Eq)]
@@ -120,25 +127,31 @@ impl TreeChange {
         }
     }
 
-    fn data(&self) -> &[u8] {
-        match self {
-            Self::Create(NewNode { data: Some(data), .. }) | Self::SetData { data: Some(data), .. } => data,
-            _ => &[],
-        }
+    /// The bytes of its path, data and ACL.
+    fn bytes(&self) -> usize {
+        let (data, acl) = match self {
+            Self::Create(new) => (new.data.as_deref(), &new.acl[..]),
+            Self::SetData { data, .. } => (data.as_deref(), &[][..]),
+            Self::SetAcl { acl, .. } => (None, &acl[..]),
+            Self::Delete { .. } | Self::Check { .. } => (None, &[][..]),
+        };
+        let acl: usize = acl.iter().map(|entry| 4 + entry.scheme.len() + entry.id.len()).sum();
+        self.path().len() + data.map_or(0, <[u8]>::len) + acl
     }
 }
 
 impl TreeWrite {
-    /// An upper bound of the bytes that it adds to the state.
-    pub(crate) fn growth(&self) -> u64 {
+    /// An estimate of the bytes that it adds to the state. Zero if it only deletes or checks.
+    pub fn growth(&self) -> u64 {
         let grows = |change: &&TreeChange| !matches!(change, TreeChange::Delete { .. } | TreeChange::Check { .. });
-        let one = |change: &TreeChange| (1_024 + 2 * change.path().len() + change.data().len()) as u64;
-        self.changes.iter().filter(grows).map(one).sum()
+        self.changes.iter().filter(grows).map(|change| (1_024 + change.path().len() + change.bytes()) as u64).sum()
     }
 
-    /// Roughly the bytes that it takes in the log.
+    /// Roughly the bytes that it takes in the log. The changes never weigh more than in the
+    /// client's request, so a request within the limit is not refused later.
     pub fn weight(&self) -> usize {
-        self.changes.iter().map(|change| 64 + change.path().len() + change.data().len()).sum()
+        let identities: usize = self.identities.iter().map(|(scheme, id)| scheme.len() + id.len()).sum();
+        identities + self.changes.iter().map(|change| 16 + change.bytes()).sum::<usize>()
     }
 }
 

@@ -6,6 +6,7 @@
 //! A change that fails is an answer and not a refusal: the next write of the connection must know
 //! that this one has had its turn. Everything that a write changed before it failed is undone.
 
+use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -24,9 +25,13 @@ use crate::types::*;
 /// A container goes this long after its last child.
 const CONTAINER_MS: u64 = 60_000;
 /// The nodes that always exist, with the number of their children.
-const FIXED: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), ("/zookeeper/config", 0), (QUOTAS, 0)];
+const FIXED: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
+/// Curator switches to the addresses in this node, so it stays empty.
+const CONFIG: &str = "/zookeeper/config";
 /// ZooKeeper's tools put quotas below this node.
 const QUOTAS: &str = "/zookeeper/quota";
+/// The limit of an ACL, about 300 entries. Each change of a node or of its children copies it.
+const ACL_BYTES_MAX: usize = 16 << 10;
 
 impl Commit<'_> {
     /// Creates the nodes that always exist.
@@ -40,12 +45,20 @@ impl Commit<'_> {
     }
 
     /// A client of the tree has connected. From now on, its older connection cannot write.
-    pub(crate) fn tree_connect(&mut self, id: SessionId, secret: [u8; 16]) -> Result<OpReply, Rejection> {
+    pub(crate) fn tree_connect(
+        &mut self,
+        id: SessionId,
+        secret: [u8; 16],
+        seen: Revision,
+    ) -> Result<OpReply, Rejection> {
         let session = self.live_session(id)?;
         if session.facts.create.secret != Some(secret) {
             return Err(Rejection::SessionExpired { session: id });
         }
         let ttl_ms = session.facts.create.ttl_ms;
+        if seen != Revision(0) && seen < session.connection.0 {
+            return Ok(OpReply::SessionCreated { id, token: 0, ttl_ms });
+        }
         let moved = Session { connection: (self.at, 0), ..session.clone() };
         // The older connection watches the session.
         let index = self.next_index();
@@ -246,7 +259,7 @@ pub(crate) fn fixed_nodes() -> impl Iterator<Item = (&'static str, Node)> {
             owner: 0,
             until: LogTime(0),
             touched: Touched::Created,
-            acl: Vec::new(),
+            acl: Vec::from_iter((path == CONFIG).then(|| AclEntry::anyone(perms::READ))),
             data: Some(Arc::default()),
         };
         (path, node)
@@ -291,33 +304,27 @@ fn check_path(path: &str) -> Result<(), NodeError> {
 
 /// The ACL that a node gets. `auth` stands for the identities that the client has proved.
 fn acl_of(asked: &[AclEntry], identities: &[Identity]) -> Result<Vec<AclEntry>, NodeError> {
-    let mut acl: Vec<AclEntry> = Vec::with_capacity(asked.len());
-    for entry in asked {
-        let mut add = |entry: AclEntry| {
-            if !acl.contains(&entry) {
-                acl.push(entry)
-            }
+    let (mut acl, mut known, mut bytes) = (Vec::new(), BTreeSet::new(), 0);
+    for AclEntry { perms, scheme, id } in asked {
+        let own = [(&**scheme, &**id)];
+        let proved = identities.iter().map(|(scheme, id)| (&**scheme, &**id)).filter(|(scheme, _)| *scheme != "ip");
+        let named: Vec<_> = match own[0] {
+            ("auth", _) => proved.collect(),
+            ("world", "anyone") => own.into(),
+            ("digest", id) if id.split(':').count() == 2 => own.into(),
+            ("ip", id) if network(id).is_some() => own.into(),
+            _ => Vec::new(),
         };
-        let is_valid = match (&*entry.scheme, &*entry.id) {
-            ("world", id) => id == "anyone",
-            ("auth", _) => {
-                let proved = || identities.iter().filter(|(scheme, _)| **scheme != *"ip");
-                for (scheme, id) in proved() {
-                    add(AclEntry { perms: entry.perms, scheme: scheme.clone(), id: id.clone() });
-                }
-                if proved().next().is_none() {
-                    return Err(NodeError::InvalidAcl);
-                }
-                continue;
-            }
-            ("digest", id) => id.split(':').count() == 2,
-            ("ip", id) => network(id).is_some(),
-            _ => false,
-        };
-        if !is_valid {
+        if named.is_empty() {
             return Err(NodeError::InvalidAcl);
         }
-        add(entry.clone());
+        for (scheme, id) in named.into_iter().filter(|named| known.insert((*perms, *named))) {
+            bytes += 16 + scheme.len() + id.len();
+            acl.push(AclEntry { perms: *perms, scheme: scheme.into(), id: id.into() });
+        }
+        if bytes > ACL_BYTES_MAX {
+            return Err(NodeError::InvalidAcl);
+        }
     }
     match &acl[..] {
         [] => Err(NodeError::InvalidAcl),
@@ -346,19 +353,18 @@ fn is_in_network(address: &str, of: &str) -> bool {
 }
 
 /// Whether a client with these identities has one of these permissions.
-pub fn acl_allows(node: &Node, identities: &[Identity], permissions: u32) -> bool {
-    check_acl(node, identities, permissions).is_ok()
-}
-
-/// Refuses clients whose identities have none of these permissions.
-fn check_acl(node: &Node, identities: &[Identity], permissions: u32) -> Result<(), NodeError> {
+pub fn acl_allows(acl: &[AclEntry], identities: &[Identity], permissions: u32) -> bool {
     let is_of = |entry: &AclEntry| match &*entry.scheme {
         "world" => true,
         "ip" => identities.iter().any(|(scheme, id)| **scheme == *"ip" && is_in_network(id, &entry.id)),
         _ => identities.iter().any(|(scheme, id)| *scheme == entry.scheme && *id == entry.id),
     };
-    let is_allowed = node.acl.is_empty() || node.acl.iter().any(|it| it.perms & permissions != 0 && is_of(it));
-    if is_allowed { Ok(()) } else { Err(NodeError::NoAuth) }
+    acl.is_empty() || acl.iter().any(|it| it.perms & permissions != 0 && is_of(it))
+}
+
+/// Refuses clients whose identities have none of these permissions.
+fn check_acl(node: &Node, identities: &[Identity], permissions: u32) -> Result<(), NodeError> {
+    if acl_allows(&node.acl, identities, permissions) { Ok(()) } else { Err(NodeError::NoAuth) }
 }
 
 /// What ZooKeeper's clients read. No call here needs an entry of the log.

@@ -75,7 +75,7 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("session end", Op::SessionEnd { session: SessionId(7), token: Some(4) }),
         ("session expire", Op::SessionExpire { session: SessionId(7), token: 4, term: Term(3) }),
         ("session checkpoint", Op::SessionCheckpoint { session: SessionId(7), token: 4, remaining_ms: Some(200) }),
-        ("tree connect", Op::TreeConnect { session: SessionId(7), secret: [6; 16] }),
+        ("tree connect", Op::TreeConnect { session: SessionId(7), secret: [6; 16], seen: Revision(9) }),
         ("tree", tree()),
         ("probed", Op::Probed(Box::new(probed))),
         ("tick", Op::Tick(Box::new(tick))),

@@ -11,7 +11,7 @@ struct Tree {
 }
 
 fn create(path: &str, lasts: Lasts) -> TreeChange {
-    let acl = vec![AclEntry { perms: perms::ALL, scheme: "world".into(), id: "anyone".into() }];
+    let acl = vec![AclEntry::anyone(perms::ALL)];
     TreeChange::Create(NewNode { path: path.into(), data: None, acl, lasts, is_sequential: false })
 }
 
@@ -43,7 +43,7 @@ impl Tree {
             alias: None,
             secret: Some(secret),
         };
-        let connect = Op::TreeConnect { session: SessionId(session), secret };
+        let connect = Op::TreeConnect { session: SessionId(session), secret, seen: Revision(0) };
         let then = is_new.then(|| Op::SessionCreate(new)).into_iter().chain([connect]).collect();
         match self.apply(vec![Txn { then, ..Txn::default() }]).remove(0) {
             Ok(OpReply::SessionCreated { token, .. }) => Revision(token),
@@ -84,6 +84,39 @@ fn writes_of_a_connection_keep_their_order() {
     assert_eq!(["/a", "/b", "/c", "/d", "/e"].map(|path| tree.has(path)), [true, false, true, false, true]);
 }
 
+/// A member stalls with the request of a client, which gives up and connects to another member.
+#[test]
+fn a_late_connect_does_not_take_the_session_back() {
+    let mut tree = Tree::new();
+    let first = tree.connect(5, true);
+    let mut connect = |seen| {
+        let connect = Op::TreeConnect { session: SessionId(5), secret: [7; 16], seen };
+        match tree.apply(vec![Txn::of(connect)]).remove(0) {
+            Ok(OpReply::SessionCreated { token, .. }) => Revision(token),
+            other => panic!("{other:?}"),
+        }
+    };
+    let (second, late) = (connect(first), connect(first));
+    assert!(second > first && late == Revision(0), "{second} {late}");
+    assert!(tree.apply(vec![Tree::write(5, second, 0, vec![create("/a", Lasts::Session)])])[0].is_ok());
+}
+
+#[test]
+fn the_configuration_cannot_be_written_and_an_acl_has_a_limit() {
+    let mut tree = Tree::new();
+    let connection = tree.connect(5, true);
+    let set = TreeChange::SetData { path: "/zookeeper/config".into(), data: None, version: -1 };
+    let acl = |count: u32| {
+        let entry = |n| AclEntry { perms: perms::ALL, scheme: "ip".into(), id: format!("::{n:x}").into() };
+        vec![TreeChange::SetAcl { path: "/".into(), acl: (0..count).map(entry).collect(), version: -1 }]
+    };
+    let writes = [vec![set], acl(60_000), acl(200)].into_iter().zip(0..);
+    let done = tree.apply(writes.map(|(changes, number)| Tree::write(5, connection, number, changes)).collect());
+    let failed = |why| Ok(OpReply::Tree(TreeReply::Failed { at: 0, why }));
+    assert_eq!(done[..2], [failed(NodeError::NoAuth), failed(NodeError::InvalidAcl)]);
+    assert_eq!(tree.machine.node("/", &[], 0).unwrap().acl.len(), 200);
+}
+
 #[test]
 fn a_failed_write_changes_nothing() {
     let mut tree = Tree::new();
@@ -94,6 +127,7 @@ fn a_failed_write_changes_nothing() {
     let done = tree.apply(vec![Tree::write(5, connection, 0, changes)]);
     assert_eq!(done, [Ok(OpReply::Tree(TreeReply::Failed { at: 2, why: NodeError::NoNode }))]);
     assert_eq!((tree.machine.revision(), (**tree.machine.node("/", &[], 0).unwrap()).clone()), before);
+    assert_eq!(tree.machine.node_count(), 4);
     assert!(tree.applied.changes.is_empty() && tree.machine.nodes_of(SessionId(5)).is_empty());
 }
 

@@ -511,6 +511,7 @@ pub(super) fn passes_full_disk(txn: &Txn) -> bool {
         | Op::MemberInvite { .. }
         | Op::MemberRegister { .. } => true,
         Op::Explain | Op::Require(_) | Op::TreeConnect { .. } => true,
+        Op::Tree(write) => write.growth() == 0,
         Op::Call(asked) => asked.call.only_settles(),
         _ => false,
     })

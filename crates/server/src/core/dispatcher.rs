@@ -19,17 +19,23 @@
 //! `Item::Progress` after a thousand revisions, and when the history is compacted, but at most once
 //! in [`REMIND_PAUSE`].
 //!
+//! Watches of nodes are another kind: they usually fire once, carry no value and have no history.
+//! See `node_watches.rs`.
+//!
 //! [`Dispatcher::publish`] must be called with every change, in order, before anything newer is
 //! read from the machine.
 
-use std::collections::VecDeque;
+use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use tenure_machine::{Asker, Change, Machine, Rejection, Revision, Space, Span, is_busy, kind_of};
+use tenure_machine::{
+    Asker, Change, Kind, Machine, Names, NamespaceId, Rejection, Revision, Space, Span, is_busy, kind_of,
+};
 
 use crate::core::caller::Who;
 use crate::core::line::{Item, Line, Mail, Tag, change_bytes};
+use crate::core::node_watches::{NodeWatcher, NodeWatches};
 use crate::core::span_index::{SpanIndex, WatcherId};
 use crate::limits::account::{Held, SMALL, Share};
 
@@ -87,6 +93,9 @@ pub(crate) struct Dispatcher {
     free: Vec<WatcherId>,
     index: SpanIndex,
     found: Vec<WatcherId>,
+    nodes: NodeWatches,
+    /// The lines that watch nodes, by their ids.
+    node_lines: HashMap<u64, (Arc<Line>, Who)>,
     /// Callers that wait for history, in order.
     waiting: VecDeque<Watch>,
     reminded_at: Revision,
@@ -130,8 +139,22 @@ impl Dispatcher {
         mail.add(&watch.line, watch.tag, Item::History(answer));
     }
 
-    /// Reads history for a short time. Returns true if there is more to do.
-    pub(crate) fn read_history(&mut self, machine: &Machine, mail: &mut Mail) -> bool {
+    /// The watches of nodes that a line has.
+    pub(crate) fn node_watcher(&mut self, line: &Arc<Line>, who: &Who) -> NodeWatcher<'_> {
+        self.node_lines.entry(line.id).or_insert_with(|| (line.clone(), who.clone()));
+        self.nodes.of(line.id)
+    }
+
+    pub(crate) fn node_watch_count(&self) -> u64 {
+        self.nodes.len()
+    }
+
+    /// Reads history and forgets old watches for a short time. Returns true if there is more to do.
+    pub(crate) fn slices(&mut self, machine: &Machine, mail: &mut Mail) -> bool {
+        self.nodes.sweep() | self.read_history(machine, mail)
+    }
+
+    fn read_history(&mut self, machine: &Machine, mail: &mut Mail) -> bool {
         if self.waiting.is_empty() {
             return false;
         }
@@ -235,7 +258,14 @@ impl Dispatcher {
             }
             self.found = found;
         }
+        if self.nodes.len() > 0 {
+            changes.iter().for_each(|change| self.fire(change, machine, mail));
+        }
         if let Some(published) = replaced {
+            for (id, (line, _)) in self.node_lines.drain() {
+                mail.add(&line, 0, Item::Behind(published.next()));
+                self.nodes.forget(id);
+            }
             for at in 0..self.live.len() as WatcherId {
                 let Some(live) = &self.live[at as usize] else { continue };
                 mail.fall_behind(&live.line, live.tag, published.next().max(live.from), false);
@@ -246,6 +276,23 @@ impl Dispatcher {
         let has_compacted = machine.compacted_anywhere().max(machine.native_floor()) > self.reminded_at;
         if has_compacted || now.0 - self.reminded_at.0.min(now.0) >= REMIND_REVISIONS {
             self.remind(now, mail);
+        }
+    }
+
+    /// Hands the change of a node to its watchers. A line without room loses all its watches.
+    fn fire(&mut self, change: &Change, machine: &Machine, mail: &mut Mail) {
+        let Some((event, watchers)) = self.nodes.fire(change) else { return };
+        let name = || Names::One(event.path.as_bytes());
+        for (id, is_persistent) in watchers {
+            let Some((line, who)) = self.node_lines.get(&id) else { continue };
+            // An event takes less memory than the one-shot watch that it replaces.
+            let bytes = if is_persistent { size_of::<usize>() + event.path.len() } else { 0 };
+            let may_read = machine.may_read(who.asker(), NamespaceId::DEFAULT, Kind::Nodes, name()).is_ok();
+            if may_read && !mail.add_node_event(line, &event, bytes) {
+                mail.add(line, 0, Item::Behind(event.revision));
+                self.node_lines.remove(&id);
+                self.nodes.forget(id);
+            }
         }
     }
 
@@ -294,6 +341,9 @@ impl Dispatcher {
             return;
         }
         self.sweep_at = time + 1_000;
+        for (id, _) in self.node_lines.extract_if(|_, (line, _)| line.is_closed()) {
+            self.nodes.forget(id);
+        }
         for at in 0..self.live.len() as WatcherId {
             if self.live[at as usize].as_ref().is_some_and(|live| live.line.is_closed()) {
                 self.remove(at);

@@ -589,9 +589,9 @@ impl Loop {
     /// Does the work that is split into slices. Returns true if there is more to do at once.
     fn slices(&mut self, time: Millis) -> bool {
         self.dispatcher.tick(time.0, self.published, &mut self.mail);
-        let mut is_busy = self.dispatcher.read_history(self.member.machine(), &mut self.mail);
-        let Self { member, handle, mail, reads, .. } = self;
-        is_busy |= reads.slices(&mut State { member, identity: &handle.identity, mail });
+        let mut is_busy = self.dispatcher.slices(self.member.machine(), &mut self.mail);
+        let Self { member, handle, mail, reads, dispatcher, .. } = self;
+        is_busy |= reads.slices(&mut State { member, identity: &handle.identity, mail, dispatcher });
         if time.0 >= self.figures_at {
             self.figures_at = time.0 + 1000;
             self.publish_figures();
@@ -623,6 +623,8 @@ impl Loop {
             jobs: machine.job_counts(),
             tallies: machine.tallies().clone(),
             memory: machine.memory(),
+            nodes: machine.node_count(),
+            node_watches: self.dispatcher.node_watch_count(),
             namespaces: namespaces.collect(),
             revision: machine.revision().0,
             compacted: machine.compacted().0,
@@ -787,8 +789,8 @@ impl Loop {
         match read {
             Waiting::Renew(renewals, caller) => self.renew_now(&renewals, &who, caller),
             Waiting::Read(reader) => {
-                let Self { member, handle, mail, reads, .. } = self;
-                reads.serve(reader, who, &mut State { member, identity: &handle.identity, mail });
+                let Self { member, handle, mail, reads, dispatcher, .. } = self;
+                reads.serve(reader, who, &mut State { member, identity: &handle.identity, mail, dispatcher });
             }
         }
     }

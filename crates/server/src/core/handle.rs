@@ -21,6 +21,7 @@ use crate::core::driver::{Event, Loop};
 use crate::core::identity::Identity;
 use crate::core::line::{Caller, Line, Outcome, Tag};
 use crate::core::majority::Service;
+use crate::core::node_watches::NodeWatcher;
 use crate::core::span_index::WatcherId;
 use crate::core::trips::Trips;
 #[cfg(test)]
@@ -69,8 +70,8 @@ pub(crate) enum Read {
     Get(Key),
     Range(Box<Range>),
     Txn(Txn),
-    /// A protocol makes the answer itself. It checks the rights of the caller, too.
-    Made(Make),
+    /// Only for a line. It comes back as the answer.
+    Custom(Box<dyn CustomRead>),
 }
 
 impl Read {
@@ -79,7 +80,7 @@ impl Read {
         match self {
             Self::Get(key) => Some(Span::one(key.clone())),
             Self::Range(range) => Some(range.span.clone()),
-            Self::Txn(_) | Self::Made(_) => None,
+            Self::Txn(_) | Self::Custom(_) => None,
         }
     }
 
@@ -88,7 +89,7 @@ impl Read {
             Self::Get(key) => Key::namespace_of(key.as_bytes()),
             Self::Range(range) => Key::namespace_of(range.span.start.as_bytes()),
             Self::Txn(txn) => txn.namespace,
-            Self::Made(_) => NamespaceId::DEFAULT,
+            Self::Custom(_) => NamespaceId::DEFAULT,
         }
     }
 }
@@ -112,7 +113,7 @@ pub(crate) enum Found {
     Record(Option<Record>),
     Range(Ranged),
     Txn(TxnReply),
-    Made(Vec<u8>),
+    Custom(Box<dyn CustomRead>),
 }
 
 /// The result of a range read.
@@ -172,8 +173,11 @@ pub(crate) struct View<'a> {
 
 pub(crate) type Query = Box<dyn FnOnce(Result<&View<'_>, Failure>) + Send>;
 
-/// Makes the bytes of an answer from the state.
-pub(crate) type Make = Box<dyn FnOnce(&View<'_>) -> Vec<u8> + Send>;
+/// A read that a protocol carries out itself, including the check of the caller's rights.
+pub(crate) trait CustomRead: std::any::Any + Send + Sync {
+    /// Runs on the driver's thread, so nothing changes between reading a node and watching it.
+    fn run(&mut self, view: &View<'_>, watcher: NodeWatcher<'_>);
+}
 
 /// A long read at one revision, delivered in pieces.
 pub(crate) struct SliceRequest {
@@ -226,6 +230,8 @@ pub(crate) struct Figures {
     pub(crate) jobs: JobCounts,
     pub(crate) tallies: Tallies,
     pub(crate) memory: Memory,
+    pub(crate) nodes: u64,
+    pub(crate) node_watches: u64,
     /// Name, usage and open jobs of each namespace except `default`.
     pub(crate) namespaces: Vec<(Box<str>, Usage, u64)>,
     pub(crate) revision: u64,

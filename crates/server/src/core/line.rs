@@ -11,6 +11,7 @@
 //! reads history when its caller is ready for more: see `dispatcher.rs`.
 
 use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use tenure_machine::{Change, Revision};
@@ -18,6 +19,7 @@ use tokio::sync::{Notify, oneshot};
 
 use crate::core::dispatcher::{History, Stopped};
 use crate::core::handle::{Answer, Failure, Found};
+use crate::core::node_watches::NodeEvent;
 use crate::limits::account::{Held, Share, What};
 use crate::limits::apart::throw_away;
 use crate::lock;
@@ -60,6 +62,8 @@ pub(crate) enum Item {
     Answer(Outcome),
     /// A new change of something that is watched, and the other watches of this line that get it.
     Change(Change, Vec<Tag>),
+    /// What has happened to watched nodes. Its tag means nothing.
+    Nodes(Vec<Arc<NodeEvent>>),
     /// The answer to a request for earlier changes.
     History(Result<History, Stopped>),
     /// The watch has fallen behind: it gets this revision and all later ones from history.
@@ -71,6 +75,8 @@ pub(crate) enum Item {
 /// The queue of one stream.
 #[derive(Default)]
 pub(crate) struct Line {
+    /// Unique within the process, and never 0.
+    pub(crate) id: u64,
     queue: Mutex<Queue>,
     wake: Notify,
     /// The account of the connection. Without one, only a few changes may wait.
@@ -157,8 +163,14 @@ impl Mail {
         if queue.is_closed {
             return;
         }
+        self.push(line, &mut queue, tag, item);
+    }
+
+    fn push(&mut self, line: &Arc<Line>, queue: &mut Queue, tag: Tag, item: Item) {
         if queue.round.is_empty() {
             self.lines.push(line.clone());
+            // Most rounds have one item for a line, and there may be ten thousand lines.
+            queue.round.reserve_exact(1);
         }
         queue.round.push((tag, item));
     }
@@ -178,12 +190,22 @@ impl Mail {
         queue.bytes = wanted;
         match queue.round.last_mut() {
             Some((_, Item::Change(_, others))) if is_last => others.push(tag),
-            last => {
-                if last.is_none() {
-                    self.lines.push(line.clone());
-                }
-                queue.round.push((tag, Item::Change(change.clone(), Vec::new())));
-            }
+            _ => self.push(line, &mut queue, tag, Item::Change(change.clone(), Vec::new())),
+        }
+        true
+    }
+
+    /// Adds an event of a node, which counts as `bytes`. Returns false if it does not fit.
+    pub(crate) fn add_node_event(&mut self, line: &Arc<Line>, event: &Arc<NodeEvent>, bytes: usize) -> bool {
+        let mut queue = line.lock();
+        let wanted = queue.bytes + bytes;
+        if queue.is_closed || (bytes > 0 && !line.has_room(&mut queue, wanted)) {
+            return false;
+        }
+        queue.bytes = wanted;
+        match queue.round.last_mut() {
+            Some((_, Item::Nodes(events))) => events.push(event.clone()),
+            _ => self.push(line, &mut queue, 0, Item::Nodes(vec![event.clone()])),
         }
         true
     }
@@ -259,7 +281,9 @@ pub(crate) struct Receiver {
 impl Receiver {
     /// `share` is that of the connection, and counts a long backlog.
     pub(crate) fn new(share: Option<Arc<Share>>) -> Self {
-        Self { line: Arc::new(Line { share, ..Line::default() }), taken: VecDeque::new(), _held: None }
+        static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+        let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+        Self { line: Arc::new(Line { id, share, ..Line::default() }), taken: VecDeque::new(), _held: None }
     }
 
     pub(crate) fn line(&self) -> &Arc<Line> {

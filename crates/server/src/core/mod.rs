@@ -12,6 +12,7 @@ pub(crate) mod heavy;
 pub(crate) mod identity;
 pub(crate) mod line;
 pub(crate) mod majority;
+pub(crate) mod node_watches;
 pub(crate) mod reads;
 pub(crate) mod span_index;
 pub(crate) mod subscription;

@@ -13,6 +13,7 @@ use tokio::sync::mpsc::error::TrySendError;
 use crate::clock::now;
 use crate::core::caller::Who;
 use crate::core::disk_fs::FsDisk;
+use crate::core::dispatcher::Dispatcher;
 use crate::core::handle::{Answer, Failure, Found, Query, Ranged, Read, Slice, SliceRequest, View};
 use crate::core::heavy::{HeavyReads, LIGHT_KEYS};
 use crate::core::identity::Identity;
@@ -88,6 +89,7 @@ pub(crate) struct State<'a> {
     pub(crate) member: &'a Member<FsDisk>,
     pub(crate) identity: &'a Identity,
     pub(crate) mail: &'a mut Mail,
+    pub(crate) dispatcher: &'a mut Dispatcher,
 }
 
 #[derive(Default)]
@@ -103,7 +105,7 @@ impl Reads {
     /// Serves a read. If it looks at many keys, it may have to wait for a later round.
     pub(crate) fn serve(&mut self, reader: Reader, who: Who, state: &mut State<'_>) {
         let keys = reader.keys(state.member.machine());
-        if keys < LIGHT_KEYS && !matches!(reader, Reader::HeavyQuery(_)) {
+        if keys < LIGHT_KEYS && !matches!(reader, Reader::HeavyQuery(_) | Reader::Read(Read::Custom(_), _)) {
             return self.serve_now(reader, &who, state);
         }
         let name = who.clone();
@@ -152,7 +154,13 @@ impl Reads {
                     Read::Range(range) => machine.range(&range).map(whole),
                     Read::Get(key) => Ok(Found::Record(machine.get(&key).cloned())),
                     Read::Txn(txn) => machine.read_txn(&txn).map(Found::Txn),
-                    Read::Made(make) => Ok(Found::Made(make(&view()))),
+                    Read::Custom(mut read) => {
+                        let Caller::Stream(line, _) = &caller else { panic!("a custom read needs a line") };
+                        let begun = std::time::Instant::now();
+                        read.run(&view(), state.dispatcher.node_watcher(line, who));
+                        self.heavy.took(begun.elapsed());
+                        Ok(Found::Custom(read))
+                    }
                 };
                 state.mail.answer(caller, Ok(Answer::Found(found, revision)));
             }

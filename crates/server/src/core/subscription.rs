@@ -233,7 +233,7 @@ impl Subscription {
                 }
                 Item::History(Err(Stopped::Denied(refusal))) => return Err(Failure::Denied(refusal)),
                 // It makes no requests.
-                Item::Answer(_) => {}
+                Item::Answer(_) | Item::Nodes(_) => {}
             }
         }
         Ok(None)

@@ -15,7 +15,7 @@ use crate::doors::etcd::maintenance::is_out_of_space;
 use crate::doors::native::refusal;
 use crate::doors::pages::{CheckFuture, Health, MetricsFuture};
 use crate::doors::refusals::{etcd_failure, native_unknown};
-use crate::metrics::{Exposition, HistogramFigures};
+use crate::metrics::{Exposition, HistogramFigures, ZooKeeperFacts};
 use crate::peers::{LaneFacts, PeersFacts};
 
 const CHECK_LIMIT: Duration = Duration::from_secs(2);
@@ -97,6 +97,7 @@ impl Health for Context {
         if let Some(peers) = self.peers.get() {
             connections(out, &peers.facts());
         }
+        zookeeper(out, &self.settings.zookeeper, &figures);
         let handle = &self.handle;
         for (member, times) in handle.trips.figures() {
             let help = "Round-Trip-Time histogram between peers.";
@@ -153,6 +154,22 @@ fn namespaces(out: &mut Exposition, figures: &Figures, is_shown: impl Fn(&str) -
             out.gauge(name, help, &[("namespace", &it.0)], figure(it) as f64);
         }
     }
+}
+
+/// The port for ZooKeeper's clients, if there is one.
+fn zookeeper(out: &mut Exposition, facts: &ZooKeeperFacts, figures: &Figures) {
+    if facts.address.get().is_none() {
+        return;
+    }
+    let help = "Clients of ZooKeeper with a session at this member.";
+    out.gauge("tenure_zookeeper_connections", help, &[], facts.connections.get() as f64);
+    let help = "Connections that were refused because their address has too many.";
+    out.counter("tenure_zookeeper_connections_refused_total", help, &[], facts.refused_connections.get() as f64);
+    out.gauge("tenure_zookeeper_nodes", "Nodes in the tree.", &[], figures.nodes as f64);
+    out.gauge("tenure_zookeeper_watches", "Watches of nodes at this member.", &[], figures.node_watches as f64);
+    out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], facts.received.get() as f64);
+    let help = "Total time from requests to their answers.";
+    out.counter("tenure_zookeeper_request_seconds_total", help, &[], facts.latency.get() as f64 / 1e6);
 }
 
 fn consensus(out: &mut Exposition, figures: &Figures) {

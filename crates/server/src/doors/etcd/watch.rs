@@ -258,7 +258,7 @@ impl Stream {
                 Item::Behind(revision) => self.fall_behind(tag, revision),
                 Item::History(history) => self.take_history(tag, history).await?,
                 // It does not ask for these.
-                Item::Answer(_) | Item::Progress(_) => {}
+                Item::Answer(_) | Item::Nodes(_) | Item::Progress(_) => {}
             }
         }
         Ok(())

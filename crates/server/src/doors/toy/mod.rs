@@ -89,7 +89,7 @@ fn text(item: Item) -> String {
         Item::Answer(Ok(Answer::Written(_))) => "ok".to_owned(),
         Item::Answer(_) => "failed".to_owned(),
         // A real protocol reads history here, and after `Behind`.
-        Item::History(_) | Item::Behind(_) | Item::Progress(_) => "watching".to_owned(),
+        _ => "watching".to_owned(),
     }
 }
 

@@ -1,47 +1,43 @@
-//! What clients ask for, and how it is answered.
+//! Decodes requests, and encodes frames, events and the answers to writes.
 //!
 //! An answer is an error code and what follows it. A failed request has only the code.
 
-use std::sync::Arc;
-
-use tenure_machine::{
-    AclEntry, Identity, Kind, Lasts, Names, NamespaceId, NewNode, Node, NodeError, TreeChange, TreeReply, TreeResult,
-    perms,
-};
+use tenure_machine::{Lasts, NewNode, NodeError, TreeChange, TreeReply, TreeResult};
 
 use super::jute::{Malformed, Reader, Write as _};
-use super::watches;
-use crate::core::handle::{Make, View};
+use crate::core::node_watches::{CHILDREN, DATA, EventKind, Kinds, PERSISTENT, RECURSIVE};
 
 /// The numbers of the requests.
 pub(super) mod op {
-    pub(in super::super) const CREATE: i32 = 1;
-    pub(in super::super) const DELETE: i32 = 2;
-    pub(in super::super) const EXISTS: i32 = 3;
-    pub(in super::super) const GET_DATA: i32 = 4;
-    pub(in super::super) const SET_DATA: i32 = 5;
-    pub(in super::super) const GET_ACL: i32 = 6;
-    pub(in super::super) const SET_ACL: i32 = 7;
-    pub(in super::super) const GET_CHILDREN: i32 = 8;
-    pub(in super::super) const SYNC: i32 = 9;
-    pub(in super::super) const PING: i32 = 11;
-    pub(in super::super) const GET_CHILDREN2: i32 = 12;
-    pub(in super::super) const CHECK: i32 = 13;
-    pub(in super::super) const MULTI: i32 = 14;
-    pub(in super::super) const CREATE2: i32 = 15;
-    pub(in super::super) const CHECK_WATCHES: i32 = 17;
-    pub(in super::super) const REMOVE_WATCHES: i32 = 18;
-    pub(in super::super) const CREATE_CONTAINER: i32 = 19;
-    pub(in super::super) const CREATE_TTL: i32 = 21;
-    pub(in super::super) const MULTI_READ: i32 = 22;
-    pub(in super::super) const AUTH: i32 = 100;
-    pub(in super::super) const SET_WATCHES: i32 = 101;
-    pub(in super::super) const GET_EPHEMERALS: i32 = 103;
-    pub(in super::super) const GET_ALL_CHILDREN_NUMBER: i32 = 104;
-    pub(in super::super) const SET_WATCHES2: i32 = 105;
-    pub(in super::super) const ADD_WATCH: i32 = 106;
-    pub(in super::super) const WHO_AM_I: i32 = 107;
-    pub(in super::super) const CLOSE: i32 = -11;
+    pub(crate) const CREATE: i32 = 1;
+    pub(crate) const DELETE: i32 = 2;
+    pub(crate) const EXISTS: i32 = 3;
+    pub(crate) const GET_DATA: i32 = 4;
+    pub(crate) const SET_DATA: i32 = 5;
+    pub(crate) const GET_ACL: i32 = 6;
+    pub(crate) const SET_ACL: i32 = 7;
+    pub(crate) const GET_CHILDREN: i32 = 8;
+    pub(crate) const SYNC: i32 = 9;
+    pub(crate) const PING: i32 = 11;
+    pub(crate) const GET_CHILDREN2: i32 = 12;
+    pub(crate) const CHECK: i32 = 13;
+    pub(crate) const MULTI: i32 = 14;
+    pub(crate) const CREATE2: i32 = 15;
+    pub(crate) const RECONFIG: i32 = 16;
+    pub(crate) const CHECK_WATCHES: i32 = 17;
+    pub(crate) const REMOVE_WATCHES: i32 = 18;
+    pub(crate) const CREATE_CONTAINER: i32 = 19;
+    pub(crate) const CREATE_TTL: i32 = 21;
+    pub(crate) const MULTI_READ: i32 = 22;
+    pub(crate) const AUTH: i32 = 100;
+    pub(crate) const SET_WATCHES: i32 = 101;
+    pub(crate) const SASL: i32 = 102;
+    pub(crate) const GET_EPHEMERALS: i32 = 103;
+    pub(crate) const GET_ALL_CHILDREN_NUMBER: i32 = 104;
+    pub(crate) const SET_WATCHES2: i32 = 105;
+    pub(crate) const ADD_WATCH: i32 = 106;
+    pub(crate) const WHO_AM_I: i32 = 107;
+    pub(crate) const CLOSE: i32 = -11;
 }
 
 /// Codes that do not come from the state machine.
@@ -54,55 +50,67 @@ pub(super) const NO_AUTH: i32 = -102;
 pub(super) const AUTH_FAILED: i32 = -115;
 pub(super) const NO_WATCHER: i32 = -121;
 
-/// A path, and the watch that a request sets there.
-pub(super) type Wanted = (Box<str>, Arm);
+/// The xid of an event.
+const EVENT: i32 = -1;
 
 pub(super) enum Work {
-    /// The answer is known already.
-    Answer(Vec<u8>),
-    /// Reads the state, and may set a watch.
-    Read(Make, Option<Wanted>),
-    /// Brings this member up to date, and answers with the path.
-    Sync(Vec<u8>),
+    /// The answer is this code.
+    Answer(i32),
+    /// The same, and then the connection is closed.
+    Refuse(i32),
+    Read(Lookup),
     Write(Vec<TreeChange>, Shape),
-    SetWatches(Watches),
-    AddWatch(Box<str>, Mode),
-    RemoveWatch {
-        path: Box<str>,
-        kind: i32,
-        only_checks: bool,
-    },
+    /// Brings this member up to date, and then gives this answer.
+    Sync(Vec<u8>),
     /// A name and a password.
     Digest(Vec<u8>),
-    /// Answers with this code, and closes the connection.
-    Refuse(i32),
-    WhoAmI,
     Ping,
     Close,
 }
 
-/// What a watch that fires once waits for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Arm {
+/// A request that this member answers from its own state.
+pub(super) enum Lookup {
+    /// `number` is that of the request.
+    Node {
+        number: i32,
+        path: Box<str>,
+        watches: bool,
+    },
+    Many(Vec<(i32, Box<str>)>),
+    /// The nodes of the session whose paths have this prefix.
+    Ephemerals(Box<str>),
+    WhoAmI,
+    /// What the client watched on its last connection, where it had all events up to `seen`.
+    SetWatches {
+        seen: u64,
+        watches: Vec<(Box<str>, Missed)>,
+    },
+    AddWatch(Box<str>, Kinds),
+    RemoveWatch {
+        path: Box<str>,
+        kinds: Kinds,
+        only_checks: bool,
+    },
+}
+
+/// What a watch may have missed while its client was away.
+#[derive(Clone, Copy)]
+pub(super) enum Missed {
     Data,
-    /// It is also set if the node does not exist.
-    Exists,
+    Creation,
     Children,
+    /// Watches that stay are only set again.
+    Nothing(Kinds),
 }
 
-/// A watch that stays.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Mode {
-    Persistent,
-    Recursive,
-}
-
-/// What a client watched before it connected again.
-pub(super) struct Watches {
-    /// The client knows everything up to here.
-    pub(super) seen: u64,
-    pub(super) once: Vec<Wanted>,
-    pub(super) staying: Vec<(Box<str>, Mode)>,
+impl Missed {
+    pub(super) fn kinds(self) -> Kinds {
+        match self {
+            Self::Data | Self::Creation => DATA,
+            Self::Children => CHILDREN,
+            Self::Nothing(kinds) => kinds,
+        }
+    }
 }
 
 /// The form of the answer to a write.
@@ -129,134 +137,96 @@ pub(super) fn code(error: NodeError) -> i32 {
     })
 }
 
-/// Decodes a request.
-pub(super) fn read(number: i32, frame: &[u8], identities: &Arc<[Identity]>) -> Result<Work, Malformed> {
-    let r = &mut Reader(frame);
-    let identities = identities.clone();
+/// Appends a frame. `answer` appends an error code and what follows it.
+pub(super) fn put_frame(out: &mut Vec<u8>, xid: i32, zxid: i64, answer: impl FnOnce(&mut Vec<u8>)) {
+    let start = out.len();
+    out.int(0);
+    out.int(xid);
+    out.long(zxid);
+    answer(out);
+    let len = (out.len() - start - 4) as i32;
+    out[start..start + 4].copy_from_slice(&len.to_be_bytes());
+}
+
+pub(super) fn put_event(out: &mut Vec<u8>, kind: EventKind, path: &str, zxid: i64) {
+    /// The state of the client.
+    const CONNECTED: i32 = 3;
+    put_frame(out, EVENT, zxid, |out| {
+        out.int(0);
+        out.int(match kind {
+            EventKind::Created => 1,
+            EventKind::Deleted => 2,
+            EventKind::DataChanged => 3,
+            EventKind::ChildrenChanged => 4,
+        });
+        out.int(CONNECTED);
+        out.text(path);
+    });
+}
+
+/// Decodes the body of a request with this number.
+pub(super) fn decode(number: i32, r: &mut Reader<'_>) -> Result<Work, Malformed> {
     Ok(match number {
         op::PING => Work::Ping,
         op::CLOSE => Work::Close,
         op::CREATE | op::CREATE2 | op::CREATE_CONTAINER | op::CREATE_TTL => match create(number, r)? {
             Some(create) => Work::Write(vec![create], Shape::One(number)),
-            None => Work::Answer(answer(BAD_ARGUMENTS)),
+            None => Work::Answer(BAD_ARGUMENTS),
         },
         op::DELETE | op::SET_DATA | op::SET_ACL | op::CHECK => {
             Work::Write(vec![change(number, r)?], Shape::One(number))
         }
-        op::MULTI => {
-            let (changes, numbers) = multi(r)?;
-            Work::Write(changes, Shape::Many(numbers))
+        op::MULTI => multi(r)?,
+        op::MULTI_READ => Work::Read(multi_read(r)?),
+        op::EXISTS | op::GET_DATA | op::GET_CHILDREN | op::GET_CHILDREN2 => {
+            Work::Read(Lookup::Node { number, path: r.text()?.into(), watches: r.flag()? })
         }
-        op::MULTI_READ => multi_read(r, identities)?,
-        op::EXISTS => {
-            let (path, arm) = watched(r, Arm::Exists)?;
-            let look = move |view: &View<'_>| {
-                answered(node(view, &path, &identities, perms::READ), |out, node| out.stat(node))
-            };
-            Work::Read(Box::new(look), arm)
+        op::GET_ACL | op::GET_ALL_CHILDREN_NUMBER => {
+            Work::Read(Lookup::Node { number, path: r.text()?.into(), watches: false })
         }
-        op::GET_DATA => {
-            let (path, arm) = watched(r, Arm::Data)?;
-            Work::Read(Box::new(move |view| data(view, &path, &identities)), arm)
-        }
-        op::GET_CHILDREN | op::GET_CHILDREN2 => {
-            let (path, arm) = watched(r, Arm::Children)?;
-            let with_stat = number == op::GET_CHILDREN2;
-            Work::Read(Box::new(move |view| children(view, &path, &identities, with_stat)), arm)
-        }
-        op::GET_ACL => {
-            let path: Box<str> = r.text()?.into();
-            Work::Read(Box::new(move |view| acl(view, &path, &identities)), None)
-        }
-        op::GET_ALL_CHILDREN_NUMBER => {
-            let path: Box<str> = r.text()?.into();
-            let look = move |view: &View<'_>| {
-                answered(node(view, &path, &identities, perms::READ), |out, _| {
-                    out.int(view.machine.nodes_below(&path).count() as i32);
-                })
-            };
-            Work::Read(Box::new(look), None)
-        }
+        op::GET_EPHEMERALS => Work::Read(Lookup::Ephemerals(r.text()?.into())),
+        op::WHO_AM_I => Work::Read(Lookup::WhoAmI),
         op::SYNC => {
             let mut out = answer(0);
             out.text(r.text()?);
             Work::Sync(out)
         }
-        op::AUTH => {
-            let (_, scheme, credentials) = (r.int()?, r.text()?, r.bytes()?);
-            match scheme {
-                "digest" => Work::Digest(credentials.unwrap_or_default().to_vec()),
-                // The address is known anyway.
-                "ip" | "world" => Work::Answer(answer(0)),
-                _ => Work::Refuse(AUTH_FAILED),
-            }
-        }
+        op::AUTH => match (r.int()?, r.text()?, r.bytes()?) {
+            (_, "digest", credentials) => Work::Digest(credentials.unwrap_or_default().to_vec()),
+            // The address is known anyway.
+            (_, "ip" | "world", _) => Work::Answer(0),
+            _ => Work::Refuse(AUTH_FAILED),
+        },
         op::SET_WATCHES | op::SET_WATCHES2 => {
-            let seen = r.long()? as u64;
-            let mut once = Vec::new();
-            for arm in [Arm::Data, Arm::Exists, Arm::Children] {
-                once.extend(r.list(|r| Ok((r.text()?.into(), arm)))?);
+            let (seen, mut watches) = (r.long()?.max(0) as u64, Vec::new());
+            let staying =
+                [PERSISTENT, RECURSIVE].map(Missed::Nothing).into_iter().filter(|_| number == op::SET_WATCHES2);
+            for missed in [Missed::Data, Missed::Creation, Missed::Children].into_iter().chain(staying) {
+                watches.extend(r.list(|r| Ok((r.text()?.into(), missed)))?);
             }
-            let mut staying = Vec::new();
-            if number == op::SET_WATCHES2 {
-                for mode in [Mode::Persistent, Mode::Recursive] {
-                    staying.extend(r.list(|r| Ok((r.text()?.into(), mode)))?);
-                }
-            }
-            Work::SetWatches(Watches { seen, once, staying })
+            Work::Read(Lookup::SetWatches { seen, watches })
         }
-        op::ADD_WATCH => {
-            let path = r.text()?.into();
-            match r.int()? {
-                0 => Work::AddWatch(path, Mode::Persistent),
-                1 => Work::AddWatch(path, Mode::Recursive),
-                _ => Work::Answer(answer(BAD_ARGUMENTS)),
-            }
-        }
+        op::ADD_WATCH => match (r.text()?.into(), r.int()?) {
+            (path, 0) => Work::Read(Lookup::AddWatch(path, PERSISTENT)),
+            (path, 1) => Work::Read(Lookup::AddWatch(path, RECURSIVE)),
+            _ => Work::Answer(BAD_ARGUMENTS),
+        },
         op::CHECK_WATCHES | op::REMOVE_WATCHES => {
-            let (path, kind) = (r.text()?.into(), r.int()?);
-            Work::RemoveWatch { path, kind, only_checks: number == op::CHECK_WATCHES }
+            let path = r.text()?.into();
+            let kinds = match r.int()? {
+                1 => CHILDREN,
+                2 => DATA,
+                3 => CHILDREN | DATA | PERSISTENT | RECURSIVE,
+                4 => PERSISTENT,
+                5 => RECURSIVE,
+                _ => 0,
+            };
+            Work::Read(Lookup::RemoveWatch { path, kinds, only_checks: number == op::CHECK_WATCHES })
         }
-        op::WHO_AM_I => Work::WhoAmI,
+        op::RECONFIG | op::SASL => Work::Answer(UNIMPLEMENTED),
+        // ZooKeeper closes the connection after a request that it does not know.
         _ => Work::Refuse(UNIMPLEMENTED),
     })
-}
-
-/// For each watch that a client had: 0, or the event that it has missed.
-pub(super) fn missed(view: &View<'_>, seen: u64, watches: &[Wanted]) -> Vec<u8> {
-    let event = |(path, arm): &Wanted| match (view.machine.node(path, &[], 0), arm) {
-        (Err(_), Arm::Exists) => 0,
-        (Ok(_), Arm::Exists) => watches::CREATED,
-        (Err(_), _) => watches::DELETED,
-        (Ok(node), Arm::Data) if node.changed.0 > seen => watches::DATA_CHANGED,
-        (Ok(node), Arm::Children) if node.children_changed.0 > seen => watches::CHILDREN_CHANGED,
-        (Ok(_), _) => 0,
-    };
-    watches.iter().map(|watch| event(watch) as u8).collect()
-}
-
-/// The requests that need the id of the session, which `read` does not know.
-pub(super) fn ephemerals(number: i32, frame: &[u8], session: tenure_machine::SessionId) -> Option<Work> {
-    if number != op::GET_EPHEMERALS {
-        return None;
-    }
-    let prefix: Box<str> = Reader(frame).text().ok()?.into();
-    Some(Work::Read(
-        Box::new(move |view| {
-            let mut paths = view.machine.nodes_of(session);
-            paths.retain(|path| path.starts_with(&*prefix));
-            let mut out = answer(0);
-            out.texts(&paths);
-            out
-        }),
-        None,
-    ))
-}
-
-fn watched(r: &mut Reader<'_>, arm: Arm) -> Result<(Box<str>, Option<Wanted>), Malformed> {
-    let path: Box<str> = r.text()?.into();
-    let arm = r.flag()?.then(|| (path.clone(), arm));
-    Ok((path, arm))
 }
 
 /// `None` for flags that do not exist, or that need another request.
@@ -284,16 +254,13 @@ fn change(number: i32, r: &mut Reader<'_>) -> Result<TreeChange, Malformed> {
     })
 }
 
-type Parts = (Vec<TreeChange>, Vec<i32>);
-
 /// The last head of a list of requests marks its end.
 fn next_part(r: &mut Reader<'_>) -> Result<Option<i32>, Malformed> {
     let (number, is_over, _) = (r.int()?, r.flag()?, r.int()?);
     Ok((!is_over).then_some(number))
 }
 
-/// The changes with the numbers of their requests.
-fn multi(r: &mut Reader<'_>) -> Result<Parts, Malformed> {
+fn multi(r: &mut Reader<'_>) -> Result<Work, Malformed> {
     let (mut changes, mut numbers) = (Vec::new(), Vec::new());
     while let Some(number) = next_part(r)? {
         changes.push(match number {
@@ -302,10 +269,10 @@ fn multi(r: &mut Reader<'_>) -> Result<Parts, Malformed> {
         });
         numbers.push(number);
     }
-    Ok((changes, numbers))
+    Ok(Work::Write(changes, Shape::Many(numbers)))
 }
 
-fn multi_read(r: &mut Reader<'_>, identities: Arc<[Identity]>) -> Result<Work, Malformed> {
+fn multi_read(r: &mut Reader<'_>) -> Result<Lookup, Malformed> {
     let mut parts: Vec<(i32, Box<str>)> = Vec::new();
     while let Some(number) = next_part(r)? {
         if ![op::GET_DATA, op::GET_CHILDREN].contains(&number) {
@@ -316,99 +283,38 @@ fn multi_read(r: &mut Reader<'_>, identities: Arc<[Identity]>) -> Result<Work, M
         r.flag()?;
         parts.push((number, path));
     }
-    let look = move |view: &View<'_>| {
-        let mut out = answer(0);
-        for (number, path) in &parts {
-            let part = match *number {
-                op::GET_DATA => data(view, path, &identities),
-                _ => children(view, path, &identities, false),
-            };
-            let (code, body) = part.split_at(4);
-            let code = i32::from_be_bytes(code.try_into().unwrap_or_default());
-            put_part(&mut out, *number, code);
-            out.put(body);
-        }
-        end_parts(&mut out);
-        out
-    };
-    Ok(Work::Read(Box::new(look), None))
+    Ok(Lookup::Many(parts))
 }
 
-/// The head of one part of an answer.
-fn put_part(out: &mut Vec<u8>, number: i32, code: i32) {
-    out.int(if code == 0 { number } else { -1 });
+/// The head of one part of an answer: the number of its request, or a code that is the whole part.
+pub(super) fn put_part(out: &mut Vec<u8>, part: Result<i32, i32>) {
+    out.int(part.unwrap_or(-1));
     out.flag(false);
-    out.int(code);
-    if code != 0 {
+    out.int(part.err().unwrap_or(0));
+    if let Err(code) = part {
         out.int(code);
     }
 }
 
-fn end_parts(out: &mut Vec<u8>) {
+pub(super) fn end_parts(out: &mut Vec<u8>) {
     out.int(-1);
     out.flag(true);
     out.int(-1);
 }
 
-/// A node that the caller may use. What Tenure's own rights forbid is forbidden here, too.
-fn node<'a>(
-    view: &View<'a>,
-    path: &str,
-    identities: &[Identity],
-    permissions: u32,
-) -> Result<&'a Arc<Node>, NodeError> {
-    let name = Names::One(path.as_bytes());
-    view.machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Nodes, name).map_err(|_| NodeError::NoAuth)?;
-    view.machine.node(path, identities, permissions)
-}
-
-fn answered(node: Result<&Arc<Node>, NodeError>, put: impl FnOnce(&mut Vec<u8>, &Node)) -> Vec<u8> {
-    match node {
-        Ok(node) => {
-            let mut out = answer(0);
-            put(&mut out, node);
-            out
-        }
-        Err(error) => answer(code(error)),
-    }
-}
-
-fn data(view: &View<'_>, path: &str, identities: &[Identity]) -> Vec<u8> {
-    answered(node(view, path, identities, perms::READ), |out, node| {
-        out.bytes(node.data.as_deref());
-        out.stat(node);
-    })
-}
-
-fn children(view: &View<'_>, path: &str, identities: &[Identity], with_stat: bool) -> Vec<u8> {
-    answered(node(view, path, identities, perms::READ), |out, node| {
-        out.texts(&view.machine.node_children(path));
-        if with_stat {
-            out.stat(node);
-        }
-    })
-}
-
-/// Only administrators see the digests of passwords.
-fn acl(view: &View<'_>, path: &str, identities: &[Identity]) -> Vec<u8> {
-    answered(node(view, path, identities, perms::READ | perms::ADMIN), |out, found| {
-        let may_see_all = node(view, path, identities, perms::ADMIN).is_ok();
-        let anyone = [AclEntry { perms: perms::ALL, scheme: "world".into(), id: "anyone".into() }];
-        let acl = if found.acl.is_empty() { &anyone[..] } else { &found.acl };
-        out.int(acl.len() as i32);
-        for AclEntry { perms, scheme, id } in acl {
-            out.int(*perms as i32);
-            out.text(scheme);
-            match id.split_once(':') {
-                Some((name, _)) if &**scheme == "digest" && !may_see_all => out.text(&format!("{name}:x")),
-                _ => out.text(id),
-            }
-        }
-        out.stat(found);
-    })
-}
-
 impl Shape {
+    /// The name of the write in the audit log.
+    pub(super) fn call(&self) -> &'static str {
+        match self {
+            Self::Many(_) => "/zookeeper/Multi",
+            Self::One(op::DELETE) => "/zookeeper/Delete",
+            Self::One(op::SET_DATA) => "/zookeeper/SetData",
+            Self::One(op::SET_ACL) => "/zookeeper/SetACL",
+            Self::One(op::CHECK) => "/zookeeper/Check",
+            Self::One(_) => "/zookeeper/Create",
+        }
+    }
+
     pub(super) fn answer(&self, reply: &TreeReply) -> Vec<u8> {
         match (self, reply) {
             (Self::One(_), TreeReply::Failed { why, .. }) => answer(code(*why)),
@@ -425,7 +331,7 @@ impl Shape {
                         if matches!(*number, op::CREATE_CONTAINER | op::CREATE_TTL) { op::CREATE2 } else { *number };
                     match reply {
                         TreeReply::Done(results) => {
-                            put_part(&mut out, number, 0);
+                            put_part(&mut out, Ok(number));
                             put_result(&mut out, number, &results[place]);
                         }
                         TreeReply::Failed { at, why } => {
@@ -435,10 +341,7 @@ impl Shape {
                                 std::cmp::Ordering::Equal => code(*why),
                                 std::cmp::Ordering::Greater => RUNTIME_INCONSISTENCY,
                             };
-                            out.int(-1);
-                            out.flag(false);
-                            out.int(code);
-                            out.int(code);
+                            put_part(&mut out, Err(code));
                         }
                     }
                 }

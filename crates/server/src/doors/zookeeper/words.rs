@@ -1,95 +1,98 @@
 //! The commands of four letters that monitoring tools send instead of a first message.
 
-use std::fmt::Write as _;
 use std::sync::atomic::Ordering;
 
 use tenure_replica::Role;
 
-use super::{End, ZooKeeper};
-use crate::core::handle::View;
+use super::ZooKeeper;
+use crate::core::handle::{Failure, View};
+use crate::core::majority::has_majority;
 
-const WORDS: [&str; 11] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst", "cons", "dump"];
+const WORDS: [&str; 9] = ["ruok", "srvr", "stat", "mntr", "isro", "conf", "envi", "wchs", "crst"];
+/// These would show what belongs to other clients, or change what others read.
+const REFUSED: [&str; 8] = ["cons", "dump", "wchc", "wchp", "dirs", "srst", "gtmk", "hash"];
 
 /// Clients decide by this number what they may ask for.
 const VERSION: &str = concat!("3.9.4-tenure-", env!("CARGO_PKG_VERSION"));
+/// Tools look for this sentence.
+const NOT_SERVING: &str = "This ZooKeeper instance is not currently serving requests\n";
 
 /// The command that these bytes are. A length of a message never has four letters.
 pub(super) fn of(head: [u8; 4]) -> Option<&'static str> {
-    WORDS.into_iter().find(|word| *word.as_bytes() == head)
+    WORDS.into_iter().chain(REFUSED).find(|word| *word.as_bytes() == head)
 }
 
-pub(super) async fn answer(word: &str, server: &ZooKeeper) -> Result<String, End> {
-    match word {
-        "ruok" => return Ok("imok".to_owned()),
-        // These would show what belongs to other clients.
-        "cons" | "dump" => return Ok(format!("{word} is not executed because it is not in the whitelist.\n")),
-        _ => {}
-    }
-    let own = server.context.clone().into_member();
-    let read = |view: &View<'_>| {
-        let status = view.member.status();
-        let mode = match status.role {
-            _ if status.voters.len() == 1 => "standalone",
-            Role::Leader => "leader",
-            _ => "follower",
-        };
-        let nodes = view.machine.node_count();
-        (mode, nodes, view.machine.revision().0, status.name)
-    };
-    let (mode, nodes, zxid, name) = own.heavy_query(true, read).await?;
-    let load = |count: &std::sync::atomic::AtomicU64| count.load(Ordering::Relaxed);
-    let facts = &server.facts;
-    let (received, sent) = (load(&facts.received), load(&facts.sent));
-    // Whole milliseconds, as older clients expect.
-    let (mean, longest) = (load(&facts.total) / received.max(1) / 1_000, load(&facts.longest) / 1_000);
-    let connections = own.settings.zookeeper.connections.get();
-    let mut out = String::new();
-    // Writing to a text cannot fail.
-    let _ = match word {
-        "isro" => write!(out, "rw"),
-        "envi" => writeln!(out, "Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC"),
-        "wchs" => {
-            writeln!(
-                out,
-                "{connections} connections watching {0} paths\nTotal watches:{0}",
-                own.settings.zookeeper.watches.get()
-            )
-        }
-        "crst" => {
-            for count in [&facts.received, &facts.sent, &facts.longest, &facts.total] {
-                count.store(0, Ordering::Relaxed);
-            }
-            writeln!(out, "Connection stats reset.")
-        }
-        "conf" => writeln!(
-            out,
-            "clientPort={}\ndataDir={}\ntickTime=2000\nminSessionTimeout={}\nmaxSessionTimeout={}\nserverId={name}",
+pub(super) async fn answer(word: &str, server: &ZooKeeper) -> Result<String, Failure> {
+    Ok(match word {
+        "ruok" => "imok".to_owned(),
+        "envi" => format!("Environment:\nzookeeper.version={VERSION}, built on 2026-01-01 00:00 UTC\n"),
+        // There are no statistics for single connections.
+        "crst" => "Connection stats reset.\n".to_owned(),
+        "conf" => format!(
+            "clientPort={}\ndataDir={}\ntickTime=2000\nmaxClientCnxns={}\nminSessionTimeout={}\nmaxSessionTimeout={}\n\
+             serverId={}\n",
             server.address.port(),
-            own.settings.data_dir.display(),
-            super::TIMEOUT_MS.start(),
-            super::TIMEOUT_MS.end(),
+            server.context.settings.data_dir.display(),
+            server.per_address_max.map_or(0, u32::from),
+            server.timeouts.start(),
+            server.timeouts.end(),
+            server.context.settings.name,
         ),
-        "mntr" => {
-            let lines = [
-                ("version", VERSION.to_owned()),
-                ("server_state", mode.to_owned()),
-                ("avg_latency", mean.to_string()),
-                ("max_latency", longest.to_string()),
-                ("min_latency", "0".to_owned()),
-                ("packets_received", received.to_string()),
-                ("packets_sent", sent.to_string()),
-                ("num_alive_connections", connections.to_string()),
-                ("znode_count", nodes.to_string()),
-                ("watch_count", own.settings.zookeeper.watches.get().to_string()),
-            ];
-            lines.iter().try_for_each(|(key, value)| writeln!(out, "zk_{key}\t{value}"))
-        }
-        _ => writeln!(
-            out,
-            "Zookeeper version: {VERSION}, built on 01/01/2026 00:00 GMT\nLatency min/avg/max: 0/{mean}/{longest}\n\
-             Received: {received}\nSent: {sent}\nConnections: {connections}\nOutstanding: 0\nZxid: {zxid:#x}\n\
-             Mode: {mode}\nNode count: {nodes}",
-        ),
+        _ if REFUSED.contains(&word) => format!("{word} is not executed because it is not in the whitelist.\n"),
+        _ => figures(word, server).await?,
+    })
+}
+
+async fn figures(word: &str, server: &ZooKeeper) -> Result<String, Failure> {
+    let own = server.context.clone().into_member();
+    let read = |view: &View<'_>| (view.member.status(), view.machine.node_count(), view.machine.revision().0);
+    let (status, nodes, zxid) = own.query(true, read).await?;
+    if !has_majority(&status) {
+        return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
+    }
+    let mode = match status.role {
+        _ if status.members.len() <= 1 => "standalone",
+        Role::Leader => "leader",
+        _ => "follower",
     };
-    Ok(out)
+    let (facts, figures) = (&own.settings.zookeeper, own.figures());
+    let (received, sent, connections) = (facts.received.get(), facts.sent.get(), facts.connections.get());
+    // Whole milliseconds, as older clients expect.
+    let mean = facts.latency.get() / received.max(1) / 1_000;
+    let (longest, watches) = (facts.latency_max.load(Ordering::Relaxed) / 1_000, figures.node_watches);
+    let outstanding = (status.queued + status.proposed) as u64;
+    Ok(match word {
+        "isro" => "rw".to_owned(),
+        "wchs" => format!("{connections} connections watching {watches} paths\nTotal watches:{watches}\n"),
+        "mntr" => {
+            let mut numbers = vec![
+                ("avg_latency", mean),
+                ("max_latency", longest),
+                ("min_latency", 0),
+                ("packets_received", received),
+                ("packets_sent", sent),
+                ("num_alive_connections", connections),
+                ("connection_rejected", facts.refused_connections.get()),
+                ("outstanding_requests", outstanding),
+                ("znode_count", nodes),
+                ("watch_count", watches),
+                ("approximate_data_size", figures.memory.used),
+                ("uptime", own.settings.started.elapsed().as_millis() as u64),
+            ];
+            if mode == "leader" {
+                let links = own.peers.get().map_or_else(Vec::new, |peers| peers.facts().links);
+                let followers = links.iter().filter(|link| link.is_connected && status.voters.contains(&link.member));
+                let followers = followers.count() as u64;
+                numbers.extend([("followers", followers), ("synced_followers", followers)]);
+            }
+            let lines: String = numbers.iter().map(|(name, number)| format!("zk_{name}\t{number}\n")).collect();
+            format!("zk_version\t{VERSION}\nzk_server_state\t{mode}\n{lines}")
+        }
+        _ => format!(
+            "Zookeeper version: {VERSION}, built on 01/01/2026 00:00 GMT\n{}Latency min/avg/max: 0/{mean}/{longest}\n\
+             Received: {received}\nSent: {sent}\nConnections: {connections}\nOutstanding: {outstanding}\n\
+             Zxid: {zxid:#x}\nMode: {mode}\nNode count: {nodes}\n",
+            if word == "stat" { "Clients:\n\n" } else { "" },
+        ),
+    })
 }
