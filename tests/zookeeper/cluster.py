@@ -72,6 +72,10 @@ class Member:
         log = open(f"{self.folder}/{self.name}.log", "a")
         self.process = subprocess.Popen(command, stdout=log, stderr=log)
 
+    def log(self):
+        with open(f"{self.folder}/{self.name}.log") as log:
+            return log.read()
+
     def stop(self):
         if self.running:
             self.process.kill()
@@ -82,13 +86,13 @@ class Member:
 class Cluster:
     """One or three members."""
 
-    def __init__(self, size=1, durable=False):
+    def __init__(self, size=1, durable=False, flags=()):
         self.folder = tempfile.mkdtemp(prefix="tenure-zookeeper-")
         ports = free_ports(3 * size)
         groups = [ports[at:at + 3] for at in range(0, 3 * size, 3)]
         names = [f"n{at}" for at in range(size)]
         peers = ",".join(f"{name}=127.0.0.1:{group[1]}" for name, group in zip(names, groups))
-        flags = [] if durable else ["--unsafe-no-fsync"]
+        flags = [*flags] if durable else [*flags, "--unsafe-no-fsync"]
         flags += ["--cluster", peers, "--insecure"] if size > 1 else []
         self.members = [Member(name, group, self.folder, flags) for name, group in zip(names, groups)]
 
@@ -120,5 +124,4 @@ class Cluster:
 
     def get_logs(self):
         for member in self.members:
-            with open(f"{self.folder}/{member.name}.log") as log:
-                yield from log.readlines()[-20:]
+            yield from member.log().splitlines(keepends=True)[-20:]

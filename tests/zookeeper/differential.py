@@ -92,7 +92,7 @@ class Session:
         self.names, self.events, self.xid = names, [], 0
         host, port = address.rsplit(":", 1)
         self.socket = socket.create_connection((host, int(port)), 10)
-        hello = Wire().int(0).long(old.zxid if old else 0).int(20_000).long(old.id if old else 0)
+        hello = Wire().int(0).long(old.zxid if old else 0).int(40_000).long(old.id if old else 0)
         hello.buffer(old.password if old else bytes(16)).flag(False)
         self.send(hello)
         r = Read(self.frame())

@@ -10,16 +10,20 @@ of the server, because the clients run on the same machine.
 import argparse
 import contextlib
 import os
+import resource
 import select
+import statistics
 import struct
+import subprocess
 import time
 
-from cluster import Cluster
+from cluster import Cluster, Member, free_ports
 from differential import ANYONE, Names, Session, Wire, zookeeper
 
 DATA = b"x" * 256
-WATCHERS = 5_000
-NODES = 200_000
+WATCHERS = 10_000
+NODES = 1_000_000
+KILLS = 5
 
 
 def frame(number, body, xid=1):
@@ -63,27 +67,27 @@ class Load:
             for socket, frames, _ in self.frames(1):
                 done += frames
                 socket.sendall(request * frames)
-        open_now = len(self.sessions) * ahead
-        while open_now > 0:
-            open_now -= sum(frames for _, frames, _ in self.frames(1))
+        self.receive(len(self.sessions) * ahead)
         return done
 
-    def tell(self, rounds, look, change):
-        """Events of a node that every client watches."""
-        events_seen = 0
+    def receive(self, wanted):
+        while wanted > 0:
+            wanted -= sum(frames for _, frames, _ in self.frames(1))
+
+    def watch(self, rounds, look, change, pid):
+        """Every client watches a node, which then changes. Returns the processor time for each part."""
+        for_watches = for_events = 0
         for _ in range(rounds):
+            before = busy(pid)
             for session in self.sessions:
                 session.socket.sendall(look)
-            answers = len(self.sessions)
-            while answers > 0:
-                answers -= sum(frames for _, frames, _ in self.frames(1))
+            self.receive(len(self.sessions))
+            between = busy(pid)
             self.sessions[0].socket.sendall(change)
             # Each client gets an event, and the first one an answer.
-            wanted = len(self.sessions) + 1
-            while wanted > 0:
-                for _, frames, events in self.frames(1):
-                    wanted, events_seen = wanted - frames, events_seen + events
-        return events_seen
+            self.receive(len(self.sessions) + 1)
+            for_watches, for_events = for_watches + between - before, for_events + busy(pid) - between
+        return for_watches, for_events
 
     def close(self):
         for session in self.sessions:
@@ -129,31 +133,90 @@ def measure(address, pid, seconds):
     yield timed("set, 256 bytes, 64 clients", 64, lambda load: load.run(seconds, change))
     yield timed("set, 256 bytes, 256 clients", 256, lambda load: load.run(seconds, change))
     yield timed("getData, 64 clients", 64, lambda load: load.run(seconds, look))
-    yield timed(f"an event to {WATCHERS:,} watchers, with the read before it", WATCHERS, lambda load: load.tell(5, watch, change))
-    before = memory(pid)
     many = Load(address, 1)
     sequential = frame(1, Wire().text("/load/n").buffer(DATA).acl(ANYONE).int(2))
-    done = 0
-    while done < NODES:
-        done += many.run(1, sequential, 200)
+    for _ in range(NODES // 500):
+        many.sessions[0].socket.sendall(sequential * 500)
+        many.receive(500)
     many.close()
-    yield "memory for a node of 256 bytes", f"{(memory(pid) - before) * (1 << 20) / done:,.0f} bytes"
+    yield f"memory with {NODES:,} nodes of 256 bytes", f"{memory(pid):,} MiB"
+    crowd = Load(address, WATCHERS)
+    crowd.watch(3, watch, change, pid)
+    for_watches, for_events = (it / (10 * WATCHERS) * 1e6 for it in crowd.watch(10, watch, change, pid))
+    crowd.close()
+    yield f"an event to each of {WATCHERS:,} watchers", f"{for_events:.1f} us"
+    yield "the same, with the read that sets the watch", f"{for_watches + for_events:.1f} us"
+
+
+class QuorumPeer(Member):
+    """A member of a real ZooKeeper."""
+
+    def run(self):
+        main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
+        command = ["java", "-cp", f"{os.environ['ZOOKEEPER']}/*", main, f"{self.folder}/{self.name}/zoo.cfg"]
+        self.process = self.process or subprocess.Popen(command, stderr=subprocess.DEVNULL)
+
+
+def ensemble():
+    """Three members of a real ZooKeeper, with the settings of its zoo_sample.cfg."""
+    cluster, ports = Cluster(0), free_ports(9)
+    cluster.members = [QuorumPeer(str(n + 1), ports[3 * n:3 * n + 3], cluster.folder, []) for n in range(3)]
+    servers = "".join(f"server.{it.name}=127.0.0.1:{it.native}:{it.peer}\n" for it in cluster)
+    for member in cluster:
+        folder = f"{cluster.folder}/{member.name}"
+        os.mkdir(folder)
+        settings = "tickTime=2000\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n"
+        for name, text in ("myid", member.name), ("zoo.cfg", f"{settings}{servers}dataDir={folder}\nclientPort={member.port}"):
+            with open(f"{folder}/{name}", "w") as file:
+                file.write(text)
+    return cluster
+
+
+def failover(cluster):
+    """The time from `kill -9` of the leader to the next write of a client of another member."""
+    times = []
+    try:
+        for _ in range(KILLS):
+            cluster.start()
+            time.sleep(3)
+            leader = cluster.leader()
+            address = next(member.address for member in cluster if member is not leader)
+            session, began = Session(address, Names()), time.monotonic()
+            leader.stop()
+            while True:
+                try:
+                    session.open = 1
+                    session.ask(5, Wire().text("/").buffer(DATA).int(-1))
+                    assert isinstance(session.answer("s"), list)
+                    break
+                except (EOFError, OSError):
+                    time.sleep(0.005)
+                    with contextlib.suppress(EOFError, OSError):
+                        session = Session(address, Names(), old=session)
+            times.append(1_000 * (time.monotonic() - began))
+    finally:
+        cluster.terminate()
+    return f"{statistics.median(times):.0f} ms, at most {max(times):.0f}"
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=int, default=5)
     args = parser.parse_args()
+    resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
     cluster = Cluster(durable=True)
     with contextlib.ExitStack() as running:
         running.callback(cluster.terminate)
         cluster.start()
         address, process = running.enter_context(zookeeper(cluster.folder))
-        theirs = measure(address, process.pid, args.seconds)
-        ours = measure(cluster[0].address, cluster[0].process.pid, args.seconds)
-        print(f"{'':<58} {'ZooKeeper':<24} Tenure")
+        theirs = list(measure(address, process.pid, args.seconds))
+        process.kill()
+        ours = list(measure(cluster[0].address, cluster[0].process.pid, args.seconds))
+        print(f"{'':<46} {'ZooKeeper':<20} Tenure")
         for (name, one), (_, other) in zip(theirs, ours):
-            print(f"{name:<58} {one:<24} {other}", flush=True)
+            print(f"{name:<46} {one:<20} {other}", flush=True)
+    one, other = failover(ensemble()), failover(Cluster(3, durable=True))
+    print(f"{'kill -9 of the leader to the next write':<46} {one:<20} {other}")
 
 
 if __name__ == "__main__":

@@ -1,0 +1,564 @@
+"""What ZooKeeper's clients can rely on, in situations where users of ZooKeeper have had trouble.
+
+The tests speak the protocol themselves, because client libraries hide the order of frames and
+reconnect by themselves. TENURE is the path of the tenure binary.
+"""
+
+import contextlib
+import json
+import os
+import random
+import re
+import signal
+import socket
+import ssl
+import subprocess
+import threading
+import time
+import urllib.request
+
+import pytest
+
+from cluster import Cluster, ask, await_answer
+from differential import ANYONE, Read, Wire
+from load import memory
+
+CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
+PING, EPHEMERAL = (11, b""), 1
+CLOSED = (EOFError, ConnectionError, ssl.SSLError)
+
+
+def create(path, data=b"", flags=0, acl=ANYONE):
+    return 1, Wire().text(path).buffer(data).acl(acl).int(flags)
+
+
+def delete(path):
+    return 2, Wire().text(path).int(-1)
+
+
+def exists(path, watch=False):
+    return 3, Wire().text(path).flag(watch)
+
+
+def get(path, watch=False):
+    return 4, Wire().text(path).flag(watch)
+
+
+def put(path, data=b""):
+    return 5, Wire().text(path).buffer(data).int(-1)
+
+
+def children(path):
+    return 8, Wire().text(path).flag(False)
+
+
+def multi(parts, number=14):
+    body = b"".join(Wire().int(kind).flag(False).int(-1) + part for kind, part in parts)
+    return number, body + Wire().int(-1).flag(True).int(-1)
+
+
+def set_watches(zxid, paths):
+    body = Wire().long(zxid).int(len(paths))
+    for path in paths:
+        body.text(path)
+    return 101, body.int(0).int(0)
+
+
+class Client:
+    """One connection. `old` is an earlier connection, whose session it continues."""
+
+    def __init__(self, member, old=None, timeout=40_000, tls=None, waits=True):
+        self.socket = socket.create_connection(("127.0.0.1", member.port), 60)
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1") if tls else self.socket
+        self.file, self.events, self.xid = self.socket.makefile("rb"), [], 0
+        self.zxid, self.id, self.password = (old.zxid, old.id, old.password) if old else (0, 0, bytes(16))
+        hello = Wire().int(0).long(self.zxid).int(timeout).long(self.id).buffer(self.password).flag(False)
+        self.socket.sendall(Wire().buffer(hello))
+        if waits:
+            self.connected()
+
+    def connected(self):
+        r = self.frame()
+        _, self.timeout, self.id, self.password = r.int(), r.int(), r.take(">q"), r.buffer()
+
+    def frame(self):
+        head = self.file.read(4)
+        if len(head) < 4:
+            raise EOFError
+        return Read(self.file.read(Read(head).int()))
+
+    def send(self, *requests):
+        frames = []
+        for number, body in requests:
+            self.xid += 1
+            frames.append(Wire().buffer(Wire().int(self.xid).int(number) + body))
+        self.socket.sendall(b"".join(frames))
+
+    def next(self):
+        """The xid and the code of the next frame. An event is added to `events`."""
+        self.body = r = self.frame()
+        xid, zxid, code = r.int(), r.take(">q"), r.int()
+        if xid == -1:
+            kind, _, path = r.int(), r.int(), r.buffer().decode()
+            self.events.append((kind, path))
+        else:
+            self.zxid = zxid
+        return xid, code
+
+    def answer(self):
+        while (frame := self.next())[0] == -1:
+            pass
+        return frame[1]
+
+    def call(self, request):
+        self.send(request)
+        return self.answer()
+
+    def must(self, *requests):
+        self.send(*requests)
+        assert [self.answer() for _ in requests] == [0] * len(requests)
+
+    def close(self):
+        self.file.close()
+        self.socket.close()
+
+    def assert_closed(self):
+        with pytest.raises(CLOSED):
+            self.answer()
+
+
+@pytest.fixture
+def start():
+    with contextlib.ExitStack() as running:
+
+        def start(size=1, *flags):
+            cluster = Cluster(size, flags=flags)
+            running.callback(cluster.terminate)
+            cluster.start()
+            return cluster
+
+        yield start
+
+
+def until(condition, seconds=60):
+    end = time.monotonic() + seconds
+    while not (result := condition()):
+        assert time.monotonic() < end, "it did not happen in time"
+        time.sleep(0.05)
+    return result
+
+
+def figure(member, name):
+    return int(re.search(rf"zk_{name}\t(\d+)", ask(member.port, b"mntr").decode())[1])
+
+
+def tenure(member, *words):
+    command = [os.environ["TENURE"], *words, "--data-dir", f"{member.folder}/{member.name}"]
+    subprocess.run(command, cwd=member.folder, check=True, stdout=subprocess.DEVNULL)
+
+
+def freeze(member):
+    member.process.send_signal(signal.SIGSTOP)
+    os.waitpid(member.process.pid, os.WUNTRACED)
+
+
+def followers(cluster):
+    leader = cluster.leader()
+    return [member for member in cluster if member is not leader]
+
+
+# ---- Order and events
+
+
+def test_an_event_comes_after_the_answer_that_set_its_watch_and_before_the_change_is_shown(start):
+    """Otherwise the client drops the event. The ping goes to the leader, and the read does not."""
+    cluster = start(3)
+    writer, reader, is_over = Client(cluster.leader()), Client(followers(cluster)[0]), threading.Event()
+    writer.must(create("/a", b"0"))
+    reader.must((9, Wire().text("/")))
+
+    def write():
+        while not is_over.is_set():
+            writer.must(*[put("/a", random.randbytes(8)) for _ in range(5)])
+
+    thread = threading.Thread(target=write)
+    thread.start()
+    try:
+        for _ in range(100):
+            reader.must(PING, get("/a", watch=True))
+            first = reader.body.buffer()
+            assert not reader.events
+            while reader.call(get("/a")) == 0 and reader.body.buffer() == first:
+                pass
+            assert reader.events == [(CHANGED, "/a")]
+            reader.events.clear()
+    finally:
+        is_over.set()
+        thread.join()
+
+
+def test_a_read_sees_the_writes_before_it_and_none_behind_it(start):
+    client = Client(followers(start(3))[0])
+    # Long answers interrupt a batch of reads.
+    client.must(create("/a"), create("/long", bytes(100_000)))
+    client.send(*[it for n in range(100) for it in (put("/a", b"%d" % n), get("/long"), PING, get("/long"), get("/a"))])
+    for n in range(100):
+        assert [client.next() for _ in range(5)] == [(3 + 5 * n + at, 0) for at in range(5)]
+        assert client.body.buffer() == b"%d" % n
+
+
+def test_watches_that_overlap_give_one_event_for_each_change(start):
+    client = Client(start()[0])
+    client.must(create("/a"), create("/a/b"), get("/a/b", watch=True), (106, Wire().text("/a").int(1)))
+    client.must(put("/a/b"), put("/a/b"), put("/a/b"), (18, Wire().text("/a").int(5)), put("/a/b"))
+    assert client.events == [(CHANGED, "/a/b")] * 3
+
+
+def test_no_event_is_lost_wherever_the_connection_is_cut(start):
+    cluster, rng = start(3), random.Random(1)
+    writer, reader, paths = Client(cluster[0]), Client(cluster[1]), [f"/n{n}" for n in range(20)]
+    writer.must(*map(create, paths))
+    for _ in range(int(os.environ.get("CUTS", 50))):
+        reader.must((9, Wire().text("/")), *[get(path, watch=True) for path in paths])
+        writer.send(*map(put, paths))
+        reader.send(*[exists("/")] * 5)
+        waiting = paths
+        for attempt in range(3):
+            # The last connection takes all answers. Before that, the rest is lost with the connection.
+            for _ in range(rng.randrange(min(5, len(waiting) + 1)) if attempt == 0 else len(waiting[::8])):
+                reader.next()
+            waiting = [path for path in waiting if (CHANGED, path) not in reader.events]
+            if attempt == 0:
+                assert [writer.answer() for _ in paths] == [0] * 20
+            reader.close()
+            reader = Client(rng.choice(cluster.members), reader)
+            # Clients send many watches in pieces. The first piece here has no event.
+            reader.send(set_watches(reader.zxid, []), set_watches(reader.zxid, waiting))
+        assert [reader.answer(), reader.answer()] == [0, 0]
+        assert reader.events == [(CHANGED, path) for path in waiting]
+        reader.events.clear()
+
+
+def test_a_member_that_takes_a_snapshot_disconnects_its_clients(start):
+    cluster = start(3, "--snapshot-log-bytes", "1MiB")
+    behind = followers(cluster)[0]
+    writer, reader = Client(cluster.leader()), Client(behind)
+    writer.must(create("/a"), create("/big"))
+    reader.must((9, Wire().text("/")), get("/a", watch=True))
+    freeze(behind)
+    for _ in range(150):
+        writer.must(put("/big", bytes(1_000_000)))
+    writer.must(put("/a"), *[put("/big", bytes(1_000_000))] * 3)
+    behind.process.send_signal(signal.SIGCONT)
+    with contextlib.suppress(*CLOSED):
+        reader.next()
+    if not reader.events:
+        await_answer(behind.port)
+        reader = Client(cluster.leader(), reader)
+        reader.must(set_watches(reader.zxid, ["/a"]))
+    assert reader.events == [(CHANGED, "/a")]
+
+
+# ---- Sessions
+
+
+def test_a_session_lives_for_its_timeout_after_the_last_request_or_connect(start):
+    member = start()[0]
+    watcher, busy, returning = Client(member), Client(member, timeout=6_000), Client(member, timeout=6_000)
+    busy.must(create("/busy", flags=EPHEMERAL))
+    returning.must(create("/returning", flags=EPHEMERAL))
+    watcher.must(exists("/busy", watch=True), exists("/returning", watch=True))
+    # Too early for a renewal of its own.
+    time.sleep(0.8)
+    last = {"/busy": time.monotonic()}
+    busy.must(exists("/"))
+    time.sleep(1.5)
+    last["/returning"] = time.monotonic()
+    assert Client(member, returning).timeout == 6_000
+    for _ in last:
+        watcher.next()
+        kind, path = watcher.events.pop()
+        assert kind == DELETED and 5.99 < time.monotonic() - last[path] < 20, path
+    busy.assert_closed()
+    assert Client(member, busy).timeout == 0
+
+
+def test_a_client_that_comes_from_another_cluster_hears_expired(start):
+    member = start()[0]
+    old = Client(member)
+    old.zxid, old.id = 1 << 40, old.id ^ 1
+    assert Client(member, old).timeout == 0
+    old.id = 0
+    Client(member, old).must(create("/a"))
+
+
+def test_a_session_that_moves_ends_its_older_connection(start):
+    cluster = start(3)
+    first = Client(cluster[0])
+    first.must(create("/a", flags=EPHEMERAL))
+    second = Client(cluster[1], first)
+    first.assert_closed()
+    # This client has seen nothing on its last connection.
+    third = Client(cluster[2], second)
+    third.must(put("/a"))
+    second.assert_closed()
+    third.password = bytes(16)
+    assert Client(cluster[0], third).timeout == 0
+    third.must(put("/a"))
+
+
+@pytest.mark.parametrize("hangs_up", [False, True])
+def test_a_member_that_wakes_up_does_not_take_a_session_back(start, hangs_up):
+    cluster = start(3)
+    stalled, other = followers(cluster)
+    first = Client(other)
+    if not hangs_up:
+        first.must(exists("/"))
+    first.close()
+    freeze(stalled)
+    late = Client(stalled, first, waits=False)
+    if hangs_up:
+        late.close()
+    newest = Client(other, first)
+    newest.must(create("/a"))
+    stalled.process.send_signal(signal.SIGCONT)
+    with contextlib.suppress(ValueError, *CLOSED):
+        late.connected()
+    await_answer(stalled.port)
+    for _ in range(20):
+        newest.must(put("/a"))
+        time.sleep(0.02)
+
+
+def test_nodes_of_clients_that_are_gone_end_one_timeout_after_a_restart(start):
+    cluster = start()
+    Client(cluster[0], timeout=4_000).must(create("/a", flags=EPHEMERAL))
+    cluster.stop()
+    began = time.monotonic()
+    cluster.start()
+    watcher = Client(cluster[0])
+    until(lambda: watcher.call(exists("/a")) == -101)
+    assert time.monotonic() - began > 4
+
+
+def test_a_leader_without_a_majority_answers_no_sync_and_no_ping(start):
+    cluster = start(3)
+    leader, others = cluster.leader(), followers(cluster)
+    syncing, pinging, idle = (Client(leader) for _ in range(3))
+    for member in others:
+        member.stop()
+    syncing.send((9, Wire().text("/")), get("/"))
+    pinging.send(PING)
+    for client in (syncing, pinging, idle):
+        client.assert_closed()
+    with pytest.raises(CLOSED):
+        Client(leader)
+    assert b"not currently serving" in ask(leader.port, b"srvr")
+
+
+def test_the_range_of_timeouts_can_be_set_and_the_log_says_who_got_less(start):
+    member = start(1, "--zookeeper-max-session-timeout", "2m")[0]
+    assert [Client(member, timeout=it).timeout for it in (1, 90_000, 180_000)] == [4_000, 90_000, 120_000]
+    assert re.search(r"180000 ms and gets 120000 ms.*127\.0\.0\.1:", member.log())
+
+
+def test_a_member_that_returns_gets_clients_again(start):
+    cluster = start(3)
+    away, others = followers(cluster)[0], [followers(cluster)[1], cluster.leader()]
+    clients = [(Client(member), member) for member in cluster for _ in range(10)]
+    for n, (client, _) in enumerate(clients):
+        client.must(create(f"/n{n}", flags=EPHEMERAL))
+    # Members look at each other once a second.
+    time.sleep(3)
+    away.stop()
+    for n, (client, member) in enumerate(clients):
+        if member is away:
+            clients[n] = Client(others[n % 2], client), others[n % 2]
+    away.run()
+
+    def has_its_share():
+        for n, (client, member) in enumerate(clients):
+            try:
+                client.must(PING)
+            except CLOSED:
+                member = cluster[(cluster.members.index(member) + 1) % 3]
+                clients[n] = Client(member, client), member
+        return sum(member is away for _, member in clients) >= 8
+
+    until(has_its_share, 90)
+    clients[0][0].must(*[exists(f"/n{n}") for n in range(30)])
+
+
+# ---- Too large, or too many
+
+
+def test_a_write_over_the_limit_is_refused_alone(start):
+    member = start()[0]
+    client, fits = Client(member), bytes(0xFFFFF - 8 - len(put("/a")[1]))
+    client.must(create("/a", flags=EPHEMERAL), get("/a", watch=True), put("/a", fits))
+    assert client.events == [(CHANGED, "/a")]
+    client.send(put("/a", fits + bytes(21)), put("/a", bytes(4_000_000)), put("/a"))
+    assert [client.answer() for _ in range(3)] == [-8, -8, 0]
+    assert re.search(r"1048596 bytes to /a: the limit is 1048575.*127\.0\.0\.1:", member.log())
+    larger = Client(start(1, "--max-request-bytes", "4MiB")[0])
+    larger.must(create("/a", bytes(3_000_000)), get("/a"))
+
+
+def test_a_multi_may_fill_its_frame_and_a_long_list_is_logged(start):
+    member = start()[0]
+    client, paths = Client(member), [f"/a/{n:0100}" for n in range(12_000)]
+    client.must(create("/a"), multi(map(create, paths[:6_000])), multi(map(create, paths[6_000:])), children("/a"))
+    assert re.search(r"the answer for /a has 12\d{5} bytes", member.log())
+    client.must(multi([(13, Wire().text("/").int(-1))] * 50_000), multi(map(delete, paths[:8_000])))
+    assert client.call((104, Wire().text("/a"))) == 0 and client.body.int() == 4_000
+
+
+def test_clients_that_ask_for_much_and_read_nothing_take_little_memory(start):
+    member = start()[0]
+    client = Client(member)
+    client.must(create("/a", bytes(1_000_000)))
+    before, greedy = memory(member.process.pid), [Client(member) for _ in range(10)]
+    for it in greedy:
+        it.send(*[get("/a")] * 900)
+    for _ in range(100):
+        client.must(put("/a", bytes(1_000_000)))
+    assert memory(member.process.pid) - before < 300
+    assert client.call(multi([get("/a")] * 10_000, 22)) == -8
+    assert [greedy[0].answer() for _ in range(900)] == [0] * 900
+
+
+def test_watches_have_a_limit_and_end_with_their_connection(start):
+    member = start(1, "--memory-buffer-limit", "32MiB")[0]
+    greedy, modest = Client(member), Client(member)
+    modest.must(exists("/", watch=True))
+    with pytest.raises(CLOSED):
+        for n in range(100):
+            greedy.call(exists(f"/{n:0500000}", watch=True))
+    assert "--memory-buffer-limit" in until(lambda: re.search("closed the connection.*", member.log()))[0]
+    until(lambda: figure(member, "watch_count") == 1)
+
+
+def test_when_memory_is_full_clients_can_still_read_and_delete(start):
+    member = start(1, "--memory-soft-limit", "6MiB", "--memory-hard-limit", "8MiB")[0]
+    client = Client(member)
+    with pytest.raises(CLOSED):
+        for n in range(100):
+            client.must(create(f"/n{n}", bytes(500_000)))
+    Client(member, client).must(get("/n0"), delete("/n0"), delete("/n1"), create("/again"))
+    assert "memory" in until(lambda: re.search("closed the connection.*", member.log()))[0]
+
+
+def test_connections_are_counted_for_each_address(start):
+    member = start()[0]
+    for client in [Client(member) for _ in range(100)]:
+        client.must(PING)
+    member = start(1, "--zookeeper-max-client-connections", "3")[0]
+    clients = [Client(member) for _ in range(3)]
+    with pytest.raises(CLOSED):
+        Client(member)
+    until(lambda: "--zookeeper-max-client-connections" in member.log())
+    metrics = urllib.request.urlopen(f"http://127.0.0.1:{member.native}/metrics").read().decode()
+    assert "tenure_zookeeper_connections_refused_total 1\n" in metrics and "tenure_zookeeper_connections 3\n" in metrics
+    assert clients[0].call((-11, b"")) == 0
+    clients[0].assert_closed()
+    Client(member).must(PING)
+
+
+# ---- Clients and tools as they are
+
+
+def test_any_number_may_be_an_xid(start):
+    client = Client(start()[0])
+    for xid in (2**31 - 1, 1, 0, 0):
+        client.xid = xid - 1
+        client.send(put("/"))
+        assert client.next() == (xid, 0)
+
+
+def test_probes_and_exporters_are_answered_and_leave_no_trace(start):
+    member = start()[0]
+    Client(member).must(PING)
+    log = member.log()
+    for _ in range(200):
+        socket.create_connection(("127.0.0.1", member.port)).close()
+    assert ask(member.port, b"ruok\n") == b"imok"
+    assert b"not in the whitelist" in ask(member.port, b"wchp")
+    assert all(re.fullmatch(r"zk_\w+\t[\w.-]+", line) for line in ask(member.port, b"mntr").decode().splitlines())
+    assert (figure(member, "znode_count"), member.log()) == (4, log)
+
+
+def test_bad_input_gets_a_code_or_closes_only_its_connection(start):
+    member = start()[0]
+    client = Client(member)
+    client.must(create("/mine", flags=EPHEMERAL))
+    for first in (b"\xff\xff\xff\xff", b"GET / HTTP/1.1\r\n\r\n", Wire().buffer(b"short"), Wire().buffer(b"\1" * 45)):
+        assert ask(member.port, first) == b""
+    wrong = [(4, b"\0"), (101, Wire().long(0).int(1 << 30)), create("a"), create("/a", flags=77), create("/a", acl=[])]
+    assert [client.call(it) for it in [*wrong, (16, b""), put("/zookeeper/config")]] == [-5, -5, -8, -8, -114, -6, -102]
+    for request, code in [((999, b""), -6), ((100, Wire().int(0).text("magic").buffer(b"")), -115)]:
+        client.send(put("/mine"), request, delete("/mine"))
+        assert [client.answer(), client.answer()] == [0, code]
+        client.assert_closed()
+        client = Client(member, client)
+    for frame in (Wire().int(-2), Wire().int(5 << 20), Wire().buffer(b"abc")):
+        client.socket.sendall(frame)
+        client.assert_closed()
+        client = Client(member, client)
+    client.must(exists("/mine"))
+
+
+# ---- Who gets in
+
+
+def test_certificates_users_and_the_audit_log_apply_to_this_port(tmp_path):
+    cluster = Cluster(flags=["--auto-tls", "--client-cert-auth", "--audit-log", f"{tmp_path}/audit"])
+    member = cluster[0]
+
+    def tls(name=None):
+        context = ssl.create_default_context(cafile=f"{member.folder}/ca.crt")
+        if name:
+            context.load_cert_chain(f"{member.folder}/{name}.crt", f"{member.folder}/{name}.key")
+        return context
+
+    def is_up():
+        with contextlib.suppress(OSError):
+            return ask(member.port, b"ruok") == b"imok"
+
+    try:
+        member.run()
+        until(is_up)
+        for name in ("root", "app", "stranger"):
+            tenure(member, "certs", "client", name)
+        for without_certificate in (None, tls()):
+            with pytest.raises(CLOSED):
+                Client(member, tls=without_certificate)
+        Client(member, tls=tls("stranger")).must(create("/app"), create("/secret"))
+
+        for words in (
+            "user add root --no-password",
+            "role add app",
+            "role grant app read,write nodes --prefix /app",
+            "user add app --no-password --role app",
+            "access enable",
+        ):
+            tenure(member, *f"{words} --cacert ca.crt --cert root.crt --key root.key".split())
+        with pytest.raises(CLOSED):
+            Client(member, tls=tls("stranger"))
+        app = Client(member, tls=tls("app"))
+        assert [app.call(it) for it in (put("/secret"), get("/secret"), put("/app", b"hidden"))] == [-102, -102, 0]
+        app.must(set_watches(0, ["/secret"]))
+        assert not app.events
+
+        def lines():
+            lines = [json.loads(line) for line in (tmp_path / "audit").read_text().splitlines()]
+            return [(it["call"], it["names"], it["code"]) for it in lines if it["user"] == "app"]
+
+        until(lambda: len(lines()) == 4)
+        assert lines()[1:] == [
+            ("/zookeeper/SetData", {"path": ["/secret"]}, "PermissionDenied"),
+            ("/zookeeper/Get", {"path": ["/secret"]}, "PermissionDenied"),
+            ("/zookeeper/SetData", {"path": ["/app"]}, "OK"),
+        ]
+    finally:
+        cluster.terminate()
