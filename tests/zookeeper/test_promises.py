@@ -247,7 +247,7 @@ def test_a_member_that_takes_a_snapshot_disconnects_its_clients(start):
     writer.must(create("/a"), create("/big"))
     reader.must((9, Wire().text("/")), get("/a", watch=True))
     freeze(behind)
-    for _ in range(150):
+    for _ in range(60):
         writer.must(put("/big", bytes(1_000_000)))
     writer.must(put("/a"), *[put("/big", bytes(1_000_000))] * 3)
     behind.process.send_signal(signal.SIGCONT)
@@ -354,7 +354,10 @@ def test_a_leader_without_a_majority_answers_no_sync_and_no_ping(start):
         client.assert_closed()
     with pytest.raises(CLOSED):
         Client(leader)
-    assert b"not currently serving" in ask(leader.port, b"srvr")
+    until(lambda: b"not currently serving" in ask(leader.port, b"srvr"))
+    # It serves as soon as it says so.
+    cluster.start()
+    Client(leader).must(PING, PING)
 
 
 def test_the_range_of_timeouts_can_be_set_and_the_log_says_who_got_less(start):

@@ -54,6 +54,20 @@ impl Interruption {
     }
 }
 
+impl Handle {
+    /// Call this when a write was committed. Otherwise a stream that begins now could be ended
+    /// until the next check, because of a majority that is back already.
+    pub(crate) fn note_majority(&self) {
+        self.service.send_if_modified(|service| {
+            let was_lost = *service == Service::WithoutMajority;
+            if was_lost {
+                *service = Service::Normal;
+            }
+            was_lost
+        });
+    }
+}
+
 /// True if this member knows a leader that a majority follows.
 pub(crate) fn has_majority(status: &Status) -> bool {
     status.leader.is_some() && status.in_touch
