@@ -331,6 +331,22 @@ def test_a_member_that_wakes_up_does_not_take_a_session_back(start, hangs_up):
         time.sleep(0.02)
 
 
+def test_what_an_older_connection_had_on_its_way_is_not_done(start):
+    cluster = start(3)
+    stalled, other = followers(cluster)
+    for request in (create("/late"), (-11, b"")):
+        old = Client(stalled)
+        old.must(exists("/"))
+        freeze(stalled)
+        old.send(request)
+        new = Client(other, old)
+        stalled.process.send_signal(signal.SIGCONT)
+        old.assert_closed()
+        await_answer(stalled.port)
+        Client(stalled).must(put("/"))
+        assert [new.call(put("/")), new.call(exists("/late"))] == [0, -101]
+
+
 def test_nodes_of_clients_that_are_gone_end_one_timeout_after_a_restart(start):
     cluster = start()
     Client(cluster[0], timeout=4_000).must(create("/a", flags=EPHEMERAL))

@@ -283,7 +283,7 @@ impl<'a> Client<'a> {
                 Work::Digest(credentials) => self.add_identity(&credentials),
                 Work::Write(changes, shape) => {
                     let paths = self.audited_paths(&changes, &shape)?;
-                    requests.push((tag, self.write(changes)));
+                    requests.push((tag, Request::Write(Txn::of(self.write(changes)))));
                     State::Writing(shape, paths)
                 }
                 Work::Sync(answer) => {
@@ -299,7 +299,9 @@ impl<'a> Client<'a> {
                 Work::Close => {
                     self.ask(std::mem::take(&mut requests)).await?;
                     (self.is_closing, self.must_renew) = (true, false);
-                    let end = Request::Write(Txn::of(Op::SessionEnd { session: self.session.id, token: None }));
+                    // The empty write is refused if the session has moved meanwhile.
+                    let then = vec![self.write(Vec::new()), Op::SessionEnd { session: self.session.id, token: None }];
+                    let end = Request::Write(Txn { then, ..Txn::default() });
                     self.session.own.ask_all(self.session.receiver.line(), vec![(tag, end)]).await?;
                     State::Closing
                 }
@@ -339,7 +341,7 @@ impl<'a> Client<'a> {
         State::Answered(requests::answer(0), false)
     }
 
-    fn write(&mut self, changes: Vec<TreeChange>) -> Request {
+    fn write(&mut self, changes: Vec<TreeChange>) -> Op {
         let is_ephemeral =
             |change: &TreeChange| matches!(change, TreeChange::Create(new) if new.lasts == Lasts::Session);
         self.has_ephemerals |= changes.iter().any(is_ephemeral);
@@ -347,7 +349,7 @@ impl<'a> Client<'a> {
         self.writes += 1;
         let identities = self.identities.to_vec();
         let write = TreeWrite { session: *id, connection: *connection, number, identities, changes };
-        Request::Write(Txn::of(Op::Tree(Box::new(write))))
+        Op::Tree(Box::new(write))
     }
 
     /// The paths of a write, if there is an audit log. Fails if the write could not be recorded.
@@ -427,6 +429,7 @@ impl<'a> Client<'a> {
             }
             (State::Syncing(answer), Answer::Found(_, revision)) => (answer.clone(), revision, false),
             (State::Pinging, Answer::Renewed(_, revision)) => (requests::answer(0), revision, self.should_move()),
+            (State::Closing, Answer::Written(written)) if written.reply.result.is_err() => return Err(End::Normal),
             (State::Closing, Answer::Written(written)) => (requests::answer(0), written.reply.revision, true),
             _ => panic!("the answer does not belong to request {tag}"),
         };
