@@ -5,19 +5,13 @@
 TENURE is the path of the tenure binary.
 """
 
-import os
-import subprocess
-import sys
-import time
-import urllib.error
-import urllib.request
-
-from cluster import Cluster, free_ports
+from application import Setup, http, kill, until
+from cluster import free_ports
 
 COUNT = 1_000
 
 CONFIG = """<yandex>
-  <logger><level>warning</level><log>{folder}/log</log><errorlog>{folder}/errors</errorlog></logger>
+  <logger><level>warning</level><console>1</console></logger>
   <http_port>{http}</http_port><tcp_port>{tcp}</tcp_port>
   <interserver_http_host>127.0.0.1</interserver_http_host><interserver_http_port>{between}</interserver_http_port>
   <listen_host>127.0.0.1</listen_host>
@@ -32,47 +26,23 @@ USERS = """<yandex><profiles><default/></profiles><quotas><default/></quotas><us
 
 
 class Replica:
-    def __init__(self, cluster, name):
-        self.name, self.folder = name, f"{cluster.folder}/{name}"
+    def __init__(self, setup, name):
+        self.setup, self.name = setup, name
         self.http, tcp, between = free_ports(3)
-        os.makedirs(f"{self.folder}/data")
-        member = "<node><host>127.0.0.1</host><port>{}</port></node>".format
-        members = "".join(member(it.port) for it in cluster)
-        with open(f"{self.folder}/config.xml", "w") as file:
-            file.write(CONFIG.format(folder=self.folder, http=self.http, tcp=tcp, between=between, members=members))
-        with open(f"{self.folder}/users.xml", "w") as file:
-            file.write(USERS)
+        member = "<node><host>{}</host><port>{}</port></node>".format
+        members = "".join(member(*address.split(":")) for address in setup.addresses.split(","))
+        folder = f"{setup.folder}/{name}"
+        config = CONFIG.format(folder=folder, http=self.http, tcp=tcp, between=between, members=members)
+        self.config = setup.write(f"{name}/config.xml", config)
+        setup.write(f"{name}/users.xml", USERS)
         self.run()
 
     def run(self):
-        out = open(f"{self.folder}/out", "a")
-        command = ["clickhouse-server", f"--config-file={self.folder}/config.xml"]
-        self.process = subprocess.Popen(command, stdout=out, stderr=out, cwd=self.folder)
+        self.process = self.setup.start(self.name, ["clickhouse-server", f"--config-file={self.config}"])
 
-    def kill(self):
-        self.process.kill()
-        self.process.wait()
-
-    def ask(self, query):
-        request = urllib.request.Request(f"http://127.0.0.1:{self.http}/", query.encode())
-        with urllib.request.urlopen(request, timeout=30) as answer:
-            return answer.read().decode().strip()
-
-    def until(self, what, query, wanted, seconds=60):
+    def until(self, what, query, wanted):
         """Repeats a query until it works, and has this answer. The same rows are never inserted twice."""
-        began = time.monotonic()
-        while True:
-            try:
-                found = self.ask(query)
-            except urllib.error.HTTPError as refused:
-                found = refused.read().decode()
-            except OSError as failed:
-                found = str(failed)
-            if found == wanted:
-                return print(f"{what}, at {self.name}: {time.monotonic() - began:.1f} s", flush=True)
-            if time.monotonic() - began > seconds:
-                raise TimeoutError(f"{what}, at {self.name}: {found}")
-            time.sleep(0.2)
+        until(f"{what}, at {self.name}", lambda: http(self.http, "/", query.encode()).strip(), wanted)
 
 
 def insert(replica, what, first):
@@ -80,36 +50,24 @@ def insert(replica, what, first):
     replica.until(what, f"INSERT INTO orders VALUES {rows}", "")
 
 
-def main():
-    cluster = Cluster(int(sys.argv[1]) if len(sys.argv) > 1 else 1)
-    replicas = []
-    try:
-        cluster.start()
-        replicas = [Replica(cluster, name) for name in ("a", "b")]
-        for it in replicas:
-            engine = f"ReplicatedMergeTree('/tables/orders', '{it.name}') ORDER BY number"
-            it.until("table", f"CREATE TABLE IF NOT EXISTS orders (number UInt32) ENGINE = {engine}", "")
-        one, other = replicas
-        all_rows = "SELECT count(), uniqExact(number) FROM orders"
-        insert(one, "first rows", 0)
-        other.until("they are copied", all_rows, f"{COUNT}\t{COUNT}")
-        if len(cluster.members) > 1:
-            leader = cluster.leader()
-            leader.stop()
-            print(f"{leader.name} led, and was killed", flush=True)
-        insert(other, "more rows", COUNT)
-        one.until("they are copied", all_rows, f"{2 * COUNT}\t{2 * COUNT}")
-        one.kill()
-        print("a was killed", flush=True)
-        insert(other, "more rows", 2 * COUNT)
-        one.run()
-        one.until("it catches up", all_rows, f"{3 * COUNT}\t{3 * COUNT}")
-        print("1 passed, 0 failed")
-    finally:
-        for it in replicas:
-            it.kill()
-        cluster.terminate()
+def main(setup):
+    one, other = (Replica(setup, name) for name in ("a", "b"))
+    for it in one, other:
+        engine = f"ReplicatedMergeTree('/tables/orders', '{it.name}') ORDER BY number"
+        it.until("table", f"CREATE TABLE IF NOT EXISTS orders (number UInt32) ENGINE = {engine}", "")
+    all_rows = "SELECT count(), uniqExact(number) FROM orders"
+    insert(one, "first rows", 0)
+    other.until("they are copied", all_rows, f"{COUNT}\t{COUNT}")
+    setup.kill_leader()
+    insert(other, "more rows", COUNT)
+    one.until("they are copied", all_rows, f"{2 * COUNT}\t{2 * COUNT}")
+    kill(one.process)
+    print("a was killed", flush=True)
+    insert(other, "more rows", 2 * COUNT)
+    one.run()
+    one.until("it catches up", all_rows, f"{3 * COUNT}\t{3 * COUNT}")
 
 
 if __name__ == "__main__":
-    main()
+    with Setup() as setup:
+        main(setup)

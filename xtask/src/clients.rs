@@ -20,9 +20,7 @@ const SECURE: [&str; 2] = ["-tls", "-users"];
 const THREE_SECURE: [&str; 4] = ["-tls", "-users", "-members", "3"];
 
 fn node(t: &Runner) -> Option<String> {
-    let folder = "tests/clients/node";
-    let installed = root().join(folder).join("node_modules/etcd3").is_dir()
-        || t.in_folder(folder).command("npm", &["install", "--no-package-lock", "--silent"]).is_ok();
+    let installed = tools::node_modules(t, "tests/clients/node", "etcd3").is_ok();
     let reporter = |name| format!(" --test-reporter={name} --test-reporter-destination=stdout");
     installed.then(|| format!("node --test{}{}", reporter("spec"), reporter("./count.js")))
 }

@@ -51,7 +51,7 @@ Proofs:
   clients           the same as the chore `clients`, the Go client with TLS and users, and the Rust client
   patroni           PostgreSQL under Patroni on three members: switchover, kill -9 of the primary and of the leader
   kubernetes        two API servers of Kubernetes on three members whose leaders are killed; ten minutes to build
-  zookeeper         more of the chore `zookeeper`, the tests of ZooKeeper's own client and of Curator, Kafka and ClickHouse while members are killed, and the load of both";
+  zookeeper         more of the chore `zookeeper`, the tests of more clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both";
 
 /// Everything. The guards for databases and object stores are features, so that a user's first
 /// build does not need them.

@@ -133,6 +133,14 @@ pub(crate) fn jars(t: &Runner, name: &str, project: &str) -> Option<String> {
     is_there.then(|| jars.display().to_string())
 }
 
+/// Installs the packages that the `package.json` in `folder` lists, if `package` is missing there.
+pub(crate) fn node_modules(t: &Runner, folder: &str, package: &str) -> Outcome {
+    if root().join(folder).join("node_modules").join(package).is_dir() {
+        return Outcome::ok();
+    }
+    t.in_folder(folder).command("npm", &["install", "--no-package-lock", "--silent"])
+}
+
 /// A folder with Python packages, created if `program` is missing from it.
 fn python(t: &Runner, name: &str, program: &str, packages: &[&str]) -> Option<String> {
     let tools = root().join("target/tools").join(name);

@@ -9,6 +9,7 @@ pub(crate) fn sample(tally: &mut Tally, member: &str) {
     copy(tally, member);
     // They call most functions of a client, and its recipes.
     kazoo(tally, member, &["kazoo.tests.test_client", "kazoo.tests.test_lock", "kazoo.tests.test_watchers"]);
+    node(tally, member);
 }
 
 pub(crate) fn proof(tally: &mut Tally, member: &str) {
@@ -17,21 +18,37 @@ pub(crate) fn proof(tally: &mut Tally, member: &str) {
     kazoo(tally, member, &["kazoo.tests"]);
     suite(tally, member, "client", "the tests of ZooKeeper's own client");
     suite(tally, member, "curator", "the tests of Curator");
+    node(tally, member);
+    tally.step("the tests of go-zookeeper", |t| beside(t, member).command("./go/suite.sh", &[]));
     for members in ["1", "3"] {
-        tally.step(&format!("Kafka, members of Tenure: {members}"), |t| {
-            let Some(jars) = packages(t, "kafka") else { return missing() };
-            let t = beside(t, member).with("KAFKA", &jars);
-            t.command("python3", &["kafka/kafka.py", members])
-        });
+        application(tally, member, members, "Kafka", "kafka", "kafka.py");
+        application(tally, member, members, "HBase", "hbase", "hbase.py");
+        application(tally, member, members, "SolrCloud", "solr", "solr.py");
         tally.step(&format!("ClickHouse, members of Tenure: {members}"), |t| {
             tools::clickhouse(t).and(|| beside(t, member).command("python3", &["clickhouse.py", members]))
         });
     }
+    application(tally, member, "3", "Kafka moves to KRaft", "kafka", "kraft.py");
     tally.step("the same load on ZooKeeper and on us", |t| {
         let Some(jars) = packages(t, "client") else { return missing() };
         let release = root().join("target/release/tenure").display().to_string();
         t.cargo("build --release --bin tenure", &[])
             .and(|| beside(t, &release).with("ZOOKEEPER", &jars).command("python3", &["load.py"]))
+    });
+}
+
+/// A Java application, which `script` in `folder` runs on `members` members.
+fn application(tally: &mut Tally, member: &str, members: &str, name: &str, folder: &str, script: &str) {
+    tally.step(&format!("{name}, members of Tenure: {members}"), |t| {
+        let Some(jars) = packages(t, folder) else { return missing() };
+        beside(t, member).with("JARS", &jars).command("python3", &[&format!("{folder}/{script}"), members])
+    });
+}
+
+fn node(tally: &mut Tally, member: &str) {
+    tally.step("all calls of node-zookeeper-client", |t| {
+        tools::node_modules(t, "tests/zookeeper/node", "node-zookeeper-client")
+            .and(|| beside(t, member).command("python3", &["node/node.py", "3"]))
     });
 }
 

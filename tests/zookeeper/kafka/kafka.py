@@ -2,108 +2,74 @@
 
     kafka/kafka.py [MEMBERS]
 
-TENURE is the path of the tenure binary, and KAFKA the folder with the jars of Kafka.
+TENURE is the path of the tenure binary, and JARS the folder with the jars of Kafka.
 """
 
-import os
-import socket
-import subprocess
-import sys
-import time
-
-from cluster import Cluster, free_ports
+from application import Setup, expect_numbers, java, kill, listens, until
+from cluster import free_ports
 
 COUNT = 1_000
 
 
-def java(*args, **more):
-    command = ["java", "-Xmx400m", "-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp", f"{os.environ['KAFKA']}/*"]
-    return subprocess.Popen([*command, *args], stderr=subprocess.DEVNULL, **more)
+def configure(setup, name, settings):
+    """Writes the settings of a Kafka server, and returns the path of the file."""
+    settings = {"log.dirs": f"{setup.folder}/{name}", "log.cleaner.enable": "false", **settings}
+    return setup.write(f"{name}.properties", "".join(f"{key}={value}\n" for key, value in settings.items()))
 
 
-def broker(cluster, number, port):
-    folder = f"{cluster.folder}/broker-{number}"
-    os.makedirs(folder, exist_ok=True)
+def broker(setup, number, port, settings):
     settings = {
         "broker.id": number,
         "listeners": f"PLAINTEXT://127.0.0.1:{port}",
-        "log.dirs": f"{folder}/data",
-        "zookeeper.connect": ",".join(member.address for member in cluster),
-        "zookeeper.session.timeout.ms": 6000,
-        "default.replication.factor": 2,
+        "auto.create.topics.enable": "false",
         # A consumer creates this topic when one broker is gone.
         "offsets.topic.replication.factor": 1,
         "offsets.topic.num.partitions": 4,
+        **settings,
     }
-    with open(f"{folder}/settings", "w") as file:
-        file.writelines(f"{name}={value}\n" for name, value in settings.items())
-    return java("kafka.Kafka", f"{folder}/settings", stdout=open(f"{folder}/log", "w"))
+    name = f"broker-{number}"
+    return setup.start(name, java("kafka.Kafka", configure(setup, name, settings)))
 
 
-def until(what, holds, seconds=60):
-    began = time.monotonic()
-    while not holds():
-        if time.monotonic() - began > seconds:
-            raise TimeoutError(what)
-        time.sleep(0.3)
-    print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+def zookeeper_mode(setup):
+    return {"zookeeper.connect": setup.addresses, "zookeeper.session.timeout.ms": 6000}
 
 
-def answers(port):
-    try:
-        socket.create_connection(("127.0.0.1", port), 1).close()
-        return True
-    except OSError:
-        return False
-
-
-def produce(ports, first):
+def tool(setup, name, ports, topic, *args, text=""):
     servers = ",".join(f"127.0.0.1:{port}" for port in ports)
-    args = ["--bootstrap-server", servers, "--topic", "orders", "--request-required-acks", "-1"]
-    tool = java("kafka.tools.ConsoleProducer", *args, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
-    out, _ = tool.communicate("".join(f"{number}\n" for number in range(first, first + COUNT)), timeout=90)
-    assert tool.returncode == 0, out
+    return setup.run(java(name, "--bootstrap-server", servers, "--topic", topic, *args), text)
 
 
-def consume(ports, count):
-    servers = ",".join(f"127.0.0.1:{port}" for port in ports)
-    args = ["--bootstrap-server", servers, "--topic", "orders", "--from-beginning", "--max-messages", str(count)]
-    tool = java("org.apache.kafka.tools.consumer.ConsoleConsumer", *args, "--timeout-ms", "60000", stdout=subprocess.PIPE, text=True)
-    out, _ = tool.communicate(timeout=90)
-    return {int(line) for line in out.splitlines() if line.isdigit()}
+def create(setup, ports, topic):
+    args = ["--create", "--partitions", "4", "--replication-factor", str(len(ports))]
+    tool(setup, "org.apache.kafka.tools.TopicCommand", ports, topic, *args)
 
 
-def main():
-    cluster = Cluster(int(sys.argv[1]) if len(sys.argv) > 1 else 1)
-    brokers = []
-    try:
-        cluster.start()
-        ports = free_ports(2)
-        brokers = [broker(cluster, number, port) for number, port in enumerate(ports)]
-        until("both brokers answer", lambda: all(map(answers, ports)))
-        args = ["--bootstrap-server", f"127.0.0.1:{ports[0]}", "--create", "--topic", "orders"]
-        tool = java("org.apache.kafka.tools.TopicCommand", *args, "--partitions", "4", "--replication-factor", "2")
-        assert tool.wait(60) == 0, "the topic was not created"
-        produce(ports, 0)
-        if len(cluster.members) > 1:
-            leader = cluster.leader()
-            leader.stop()
-            print(f"{leader.name} led, and was killed", flush=True)
-        produce(ports, COUNT)
-        brokers[0].kill()
-        brokers[0].wait()
-        print("a broker was killed", flush=True)
-        # The other one becomes the controller when the session of the first has ended.
-        produce(ports[1:], 2 * COUNT)
-        found = consume(ports[1:], 3 * COUNT)
-        missing = set(range(3 * COUNT)) - found
-        assert not missing, f"{len(missing)} messages are missing"
-        print("1 passed, 0 failed")
-    finally:
-        for it in brokers:
-            it.kill()
-        cluster.terminate()
+def produce(setup, ports, topic, first):
+    lines = "".join(f"{number}\n" for number in range(first, first + COUNT))
+    tool(setup, "kafka.tools.ConsoleProducer", ports, topic, "--request-required-acks", "-1", text=lines)
+
+
+def expect(setup, ports, topic, count):
+    args = ["--from-beginning", "--max-messages", str(count), "--timeout-ms", "60000"]
+    expect_numbers(tool(setup, "org.apache.kafka.tools.consumer.ConsoleConsumer", ports, topic, *args), count)
+
+
+def main(setup):
+    ports = free_ports(2)
+    brokers = [broker(setup, number, port, zookeeper_mode(setup)) for number, port in enumerate(ports)]
+    until("both brokers listen", lambda: all(map(listens, ports)))
+    create(setup, ports, "orders")
+    produce(setup, ports, "orders", 0)
+    setup.kill_leader()
+    produce(setup, ports, "orders", COUNT)
+    kill(brokers[0])
+    print("a broker was killed", flush=True)
+    # The other one becomes the controller when the session of the first has ended.
+    produce(setup, ports[1:], "orders", 2 * COUNT)
+    expect(setup, ports[1:], "orders", 3 * COUNT)
 
 
 if __name__ == "__main__":
-    main()
+    with Setup() as setup:
+        main(setup)

@@ -16,7 +16,7 @@
     </dependency>
     <dependency>
       <groupId>org.slf4j</groupId>
-      <artifactId>slf4j-simple</artifactId>
+      <artifactId>slf4j-reload4j</artifactId>
       <version>1.7.36</version>
     </dependency>
   </dependencies>

@@ -1,0 +1,131 @@
+"""What the tests of applications share: servers, processes that end with the test, and waiting.
+
+The first argument of each test is the number of members of Tenure, or `zookeeper` to run it on the
+real server, whose jars are in the folder ZOOKEEPER.
+"""
+
+import contextlib
+import os
+import socket
+import subprocess
+import sys
+import time
+import urllib.error
+import urllib.request
+
+from cluster import Cluster
+from differential import zookeeper
+
+# Java starts faster and uses less of the processors this way.
+LIGHT = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx400m"]
+LOG4J = """log4j.rootLogger=INFO, errors
+log4j.appender.errors=org.apache.log4j.ConsoleAppender
+log4j.appender.errors.target=System.err
+log4j.appender.errors.layout=org.apache.log4j.PatternLayout
+log4j.appender.errors.layout.ConversionPattern=%d %p %c{1} %m%n
+"""
+
+
+class Setup:
+    """The servers under an application, and its processes. After a failure, it prints their logs."""
+
+    def __enter__(self):
+        servers = sys.argv[1] if len(sys.argv) > 1 else "1"
+        self.cluster = Cluster(0 if servers == "zookeeper" else int(servers))
+        self.folder, self.logs = self.cluster.folder, set()
+        with contextlib.ExitStack() as self.stack:
+            self.stack.callback(self.cluster.terminate)
+            self.write("log4j.properties", LOG4J)
+            self.cluster.start()
+            self.addresses = ",".join(member.address for member in self.cluster)
+            if servers == "zookeeper":
+                self.addresses, real = self.stack.enter_context(zookeeper(self.folder))
+            self.stop_servers = real.kill if servers == "zookeeper" else self.cluster.stop
+            self.stack = self.stack.pop_all()
+        return self
+
+    def __exit__(self, failure, *_):
+        with self.stack:
+            if not failure:
+                return
+            for name in sorted(self.logs):
+                print(f"The end of {name}:", *self.read(name).splitlines()[-30:], sep="\n")
+            print("The end of Tenure's logs:\n", *self.cluster.get_logs(), sep="")
+
+    def write(self, name, text):
+        """Writes a file into the folder of the test, and returns its path."""
+        path = f"{self.folder}/{name}"
+        os.makedirs(os.path.dirname(path), exist_ok=True)
+        with open(path, "w") as file:
+            file.write(text)
+        return path
+
+    def read(self, name):
+        with open(f"{self.folder}/{name}", errors="replace") as file:
+            return file.read()
+
+    def start(self, name, command, **more):
+        """Starts a process. Its output goes to NAME.log, unless `more` redirects it."""
+        self.logs.add(f"{name}.log")
+        with open(f"{self.folder}/{name}.log", "a") as log:
+            process = subprocess.Popen(command, **{"stdout": log, "stderr": log, "cwd": self.folder, **more})
+        self.stack.callback(kill, process)
+        return process
+
+    def run(self, command, text=""):
+        """Runs a tool with `text` as its input, and returns its output."""
+        tool = self.start("tools", command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        out, _ = tool.communicate(text, timeout=300)
+        assert tool.returncode == 0, out
+        return out
+
+    def kill_leader(self):
+        """Kills the leader of Tenure, if other members can take over."""
+        if len(self.cluster.members) > 1:
+            leader = self.cluster.leader()
+            leader.stop()
+            print(f"{leader.name} led, and was killed", flush=True)
+
+
+def java(*args):
+    """The command for a Java program with the packages in JARS, and the files in the test's folder."""
+    return ["java", *LIGHT, "-Dlog4j2.level=info", "-cp", f".:{os.environ['JARS']}/*", *args]
+
+
+def kill(process):
+    process.kill()
+    process.wait()
+
+
+def until(what, ask, wanted=True, seconds=180):
+    """Repeats `ask` until it returns `wanted`. A network error counts as another answer."""
+    began = time.monotonic()
+    while True:
+        try:
+            found = ask()
+        except urllib.error.HTTPError as refused:
+            found = refused.read().decode()
+        except OSError as failed:
+            found = failed
+        if found == wanted:
+            return print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+        if time.monotonic() - began > seconds:
+            raise TimeoutError(f"{what}: {found}")
+        time.sleep(0.3)
+
+
+def listens(port):
+    socket.create_connection(("127.0.0.1", port), 1).close()
+    return True
+
+
+def http(port, path, body=None, kind="text/plain"):
+    request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", body, {"Content-Type": kind})
+    with urllib.request.urlopen(request, timeout=120) as answer:
+        return answer.read().decode()
+
+
+def expect_numbers(text, count):
+    """Checks that `text` has a line for each number below `count`."""
+    missing = set(range(count)) - {int(line) for line in text.splitlines() if line.isdigit()}
+    assert not missing, f"{len(missing)} of {count} are missing, the first is {min(missing)}"

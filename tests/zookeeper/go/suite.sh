@@ -1,0 +1,19 @@
+#!/bin/sh
+# Runs the tests of go-zookeeper/zk, except those that tests.txt leaves out:
+#
+#     suite.sh [FLAGS OF go test]
+#
+# They start each server with `zkServer.sh start-foreground zoo.cfg`. Here that name is a link to
+# TENURE, the absolute path of the tenure binary.
+set -eu
+cd "$(dirname "$0")"
+scratch=$(mktemp -d)
+trap 'rm -rf "$scratch"' EXIT
+ln -s "$TENURE" "$scratch/zkServer.sh"
+left_out=$(sed -n 's/^- \([^:]*\):.*/^\1$/p' tests.txt | paste -sd '|')
+status=0
+ZOOKEEPER_BIN_PATH=$scratch go test -v -count=1 -vet=off -timeout 20m -skip "$left_out" "$@" \
+    github.com/go-zookeeper/zk >"$scratch/log" 2>&1 || status=$?
+[ $status = 0 ] || grep -v '^FAIL' "$scratch/log"
+echo "$(grep -c '^--- PASS' "$scratch/log") passed, $(grep -c '^--- FAIL' "$scratch/log") failed"
+exit $status
