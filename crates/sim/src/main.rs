@@ -51,17 +51,20 @@ enum Case {
     Cluster,
     /// A cluster that grows to three members while the first one loses its power
     Grow,
+    /// A cluster with ZooKeeper's clients
+    Tree,
 }
 
 /// How many seeds CI runs: always the same ones, and new ones each time.
-const CI: [(Case, u64, u64); 7] = [
+const CI: [(Case, u64, u64); 8] = [
     (Case::Member, 500, 150),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
     (Case::Fuzz, 60, 0),
     (Case::Liar, 80, 0),
-    (Case::Cluster, 200, 100),
+    (Case::Cluster, 200, 60),
     (Case::Grow, 100, 0),
+    (Case::Tree, 20, 20),
 ];
 
 impl Case {
@@ -79,6 +82,7 @@ impl Case {
             Self::Liar => liars::run(seed, shown),
             Self::Cluster => simulate(seed, cluster),
             Self::Grow => simulate(seed, Options { die_at: Some(seed), ..cluster }),
+            Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
         }
     }
 

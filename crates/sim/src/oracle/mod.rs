@@ -14,6 +14,7 @@ pub mod primitives;
 pub mod requests;
 pub mod retention;
 pub mod state;
+pub mod tree;
 
 use std::collections::BTreeMap;
 

@@ -37,5 +37,6 @@ pub fn dump(machine: &Machine) -> String {
         line(format_args!("{session:?} {:?}", machine.session_keys(session.id)));
     }
     machine.locks(NS, b"", None, usize::MAX).iter().for_each(|lock| line(format_args!("{lock:?}")));
+    machine.nodes_below("/").for_each(|(path, node)| line(format_args!("{path} {:?}", node.to_bytes())));
     text
 }

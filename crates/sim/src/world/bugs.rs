@@ -32,6 +32,10 @@ pub enum Bug {
     SkipSchema,
     /// Only one member does what a leader does by itself.
     OneRunner,
+    /// The door of the tree keeps a connection open after a lost write, and reuses its number.
+    SkipLostWrite,
+    /// The door of the tree hands out the changes of a poll after its answers.
+    LateEvents,
 }
 
 /// A request at the door of a member, before it is submitted.

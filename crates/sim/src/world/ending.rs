@@ -144,6 +144,7 @@ impl World {
             }
             self.counts.merge(&node.disk.counts());
         }
+        self.counts.merge(&self.tree.oracle.counts);
         self.counts.measure("recovery in ms", self.recovery_ms);
         let sums = [
             ("events", self.step),

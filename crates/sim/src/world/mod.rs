@@ -19,6 +19,7 @@
 //! - `clients.rs`, `native.rs`: the requests of clients.
 //! - `calls.rs`, `answers.rs`: the path of a call to a member and back, and the checks of its
 //!   answer.
+//! - `tree.rs`: ZooKeeper's clients and their door.
 //! - `duties.rs`: what a leader does by itself: schedules and health checks.
 //! - `faults.rs`, `folders.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   folders, and changes of the members.
@@ -49,6 +50,7 @@ mod moments;
 mod native;
 mod network;
 mod process;
+mod tree;
 
 pub use bugs::{Bug, Door};
 pub use cluster::{Cluster, Fault, Played, play};
@@ -68,6 +70,7 @@ use network::{Network, Quality};
 use process::Node;
 use std::collections::{BTreeMap, BTreeSet};
 use tenure_machine::*;
+use tree::TreeClients;
 
 const SECOND: u64 = 1_000_000;
 
@@ -82,6 +85,8 @@ pub struct Options {
     pub die_at: Option<u64>,
     /// The caller decides on members and faults (`cluster.rs`).
     pub cast: Option<Cast>,
+    /// Clients of the tree run beside the others.
+    pub tree: bool,
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
     pub spoil_request: Option<fn(&mut Door<'_>)>,
@@ -141,6 +146,7 @@ impl Shape {
         // numbers use primitives that keep things for a time.
         let (members, rest_s) = match seed % 36 {
             _ if options.alone => (1, 0),
+            _ if options.tree => (members, 0),
             3 => (members, *random.fork().pick(&[62, 660])),
             20 => (1, 3_700),
             _ => (members, 0),
@@ -190,6 +196,7 @@ struct World {
     clients: Vec<Client>,
     calls: BTreeMap<u64, Call>,
     newest_call: u64,
+    tree: TreeClients,
     ledger: Ledger,
     guarantees: Guarantees,
     primitives: Primitives,
@@ -252,7 +259,7 @@ impl World {
             (0..shape.members).map(|n| Node::new(MemberId(101 + n as u64), &format!("n{n}"), &mut random)).collect();
         let clients = match options {
             Options { cast: Some(cast), .. } => cast.clients,
-            Options { die_at: Some(_), .. } => 2,
+            Options { die_at: Some(_), .. } | Options { tree: true, .. } => 2,
             _ => random.between(2, 5) as usize,
         };
         Self {
@@ -295,6 +302,9 @@ impl World {
         }
         for client in 0..self.clients.len() {
             self.later(200_000, move |w| w.act(client));
+        }
+        if self.options.tree {
+            self.start_tree_clients();
         }
         self.later(SECOND, Self::inject_fault);
         self.later(0, Self::run_duties);

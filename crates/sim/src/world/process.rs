@@ -210,6 +210,9 @@ impl World {
             Ok(member) => {
                 let status = member.status();
                 n.boots = member.hello(0).boots;
+                if self.options.tree {
+                    self.tree.oracle.catch_up(node, member.machine())?;
+                }
                 n.member = Some(member);
                 (n.led, n.led_term, n.inspected_at) = (false, None, 0);
                 (n.polled_us, n.recovers_to) = (self.now, Some(status.last_index));
@@ -280,7 +283,7 @@ impl World {
     pub(super) fn carry_out(
         &mut self,
         node: usize,
-        out: Effects,
+        mut out: Effects,
         sent: Vec<Sent>,
         result: Result<(), Fault>,
     ) -> Result<(), String> {
@@ -289,6 +292,11 @@ impl World {
         }
         // What was applied before a fault is still committed.
         self.observe(node, &out)?;
+        if self.options.tree {
+            // After a fault, no answer leaves.
+            out.answers.retain(|_| result.is_ok());
+            self.tree_effects(node, &mut out)?;
+        }
         self.check_messages(node)?;
         if let Err(fault) = result {
             return self.faulted(node, &fault);

@@ -491,6 +491,78 @@ fn one_permit_more() {
     );
 }
 
+// Clients of the tree.
+
+fn with_tree() -> Options {
+    Options { tree: true, ..Options::default() }
+}
+
+fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewNode> {
+    let writes = txn.then.iter_mut().filter_map(|op| if let Op::Tree(write) = op { Some(write) } else { None });
+    let changes = writes.flat_map(|write| &mut write.changes);
+    changes.filter_map(|change| if let TreeChange::Create(new) = change { Some(new) } else { None })
+}
+
+#[test]
+fn a_write_behind_a_lost_one() {
+    caught_in(Options { bug: Some(Bug::SkipLostWrite), ..with_tree() }, 0..300, &["before it was lost"]);
+}
+
+#[test]
+fn events_after_the_answer() {
+    caught_in(Options { bug: Some(Bug::LateEvents), ..with_tree() }, 0..20, &["before its events"]);
+}
+
+#[test]
+fn sequence_numbers_that_a_door_picks() {
+    let spoil = |door: &mut Door<'_>| {
+        // A second node of the same name would only make the write fail.
+        if let [new] = &mut new_nodes(door.txn).collect::<Vec<_>>()[..]
+            && let (Some(0), Ok(root)) = (new.path.rfind('/'), door.machine.node("/", &[], 0))
+            && std::mem::take(&mut new.is_sequential)
+        {
+            new.path = format!("{}{:010}", new.path, root.creations).into();
+        }
+    };
+    caught_in(Options { spoil_request: Some(spoil), ..with_tree() }, 0..20, &["is issued after sequence number"]);
+}
+
+#[test]
+fn ephemeral_nodes_that_stay() {
+    let spoil = |door: &mut Door<'_>| new_nodes(door.txn).for_each(|new| new.lasts = Lasts::UntilDeleted);
+    caught_in(Options { spoil_request: Some(spoil), ..with_tree() }, 0..20, &["outlives its session"]);
+}
+
+#[test]
+fn a_failed_multi_that_leaves_changes() {
+    let spoil = |_: &Txn, reply: &mut Reply| {
+        if let Ok(TxnReply { results, .. }) = &mut reply.result
+            && matches!(&results[..], [OpReply::Tree(TreeReply::Done(done))] if done.len() > 1)
+        {
+            results[0] = OpReply::Tree(TreeReply::Failed { at: 1, why: NodeError::BadVersion });
+        }
+    };
+    caught_in(Options { spoil_answer: Some(spoil), ..with_tree() }, 0..20, &["but changed the tree"]);
+}
+
+#[test]
+fn honest_clients_of_the_tree_pass_and_reach_the_hard_cases() {
+    let reports: Vec<_> = (0..12).map(|seed| run(seed, with_tree()).unwrap()).collect();
+    assert_eq!(reports[0].hash, run(0, with_tree()).unwrap().hash);
+    for what in [
+        "writes refused behind a lost one",
+        "writes refused after a move",
+        "multis that failed half-way",
+        "sequence names",
+        "moved sessions",
+        "expired sessions with nodes",
+        "closed sessions with nodes",
+        "reads of the tree",
+    ] {
+        assert!(reports.iter().any(|report| report.counts.sum(what) > 0), "no run has {what}");
+    }
+}
+
 // One member alone. Any check may notice that its folder has changed.
 
 #[test]

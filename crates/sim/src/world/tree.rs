@@ -1,0 +1,369 @@
+//! ZooKeeper's clients, and the door that serves them. `crate::oracle::tree` has the checks.
+//!
+//! A client sends requests on one connection without waiting for answers. It moves to another
+//! member if the connection is closed or silent, and sometimes for no reason while its writes are
+//! still on their way. Now and then it closes its session, or abandons it.
+//!
+//! The door uses its member as `doors/zookeeper` of the server does. It numbers the writes, holds
+//! other requests back until the writes before them are answered, and closes the connection if a
+//! write is lost. It does not notice that a client has left, so it still submits what that sent.
+//!
+//! # Limits
+//!
+//! The door of the server is not run here: its frames and watches are tested in `tests/zookeeper`.
+
+use super::{Bug, Door, World};
+use crate::oracle::tree::{self, Tree};
+use crate::random::Random;
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+use tenure_machine::*;
+use tenure_replica::{Answer, Effects};
+
+const CLIENTS: usize = 3;
+const SECRET: [u8; 16] = [7; 16];
+/// Above the sessions of the other clients.
+const FIRST_SESSION: u64 = 1 << 40;
+const TIMEOUT_MS: u64 = 3_000;
+/// A client leaves a member that is silent for a third of the timeout.
+const PATIENCE_US: u64 = TIMEOUT_MS * 1_000 / 3;
+
+#[derive(Default)]
+pub(super) struct TreeClients {
+    clients: [Client; CLIENTS],
+    connections: Vec<Connection>,
+    tickets: BTreeMap<Ticket, Submitted>,
+    pub(super) oracle: Tree,
+}
+
+#[derive(Default)]
+struct Client {
+    session: Option<SessionId>,
+    /// The connection that it uses. It has left all its earlier ones.
+    connection: Option<usize>,
+    heard_us: u64,
+    /// The newest revision in an answer.
+    seen: Revision,
+    /// The nodes of its last read, without those that it has tried to delete since.
+    paths: Vec<Arc<str>>,
+}
+
+#[derive(Default)]
+struct Connection {
+    client: usize,
+    /// The member, and the life of its process.
+    node: usize,
+    boot: u64,
+    session: SessionId,
+    /// The revision at which it got the session.
+    since: Option<Revision>,
+    is_closed: bool,
+    /// Requests that the door has not submitted yet.
+    inbox: VecDeque<Request>,
+    /// The writes that the client has sent, the door's number for the next one, and how many have
+    /// no answer yet.
+    sent: u64,
+    next_number: u64,
+    open_writes: usize,
+}
+
+enum Request {
+    /// With a new session, or for an existing one whose client has seen this revision.
+    Connect(Option<SessionCreate>, Revision),
+    Write(TreeWrite),
+    Read,
+    Ping,
+    Close,
+}
+
+/// A request that the door has given to its member, and when.
+struct Submitted {
+    id: usize,
+    request: Request,
+    step: u64,
+    sent_us: u64,
+}
+
+impl World {
+    pub(super) fn start_tree_clients(&mut self) {
+        (0..CLIENTS).for_each(|client| self.later(200_000, move |w| w.use_tree(client)));
+    }
+
+    // Clients.
+
+    /// A client sends a few requests, and later more.
+    fn use_tree(&mut self, index: usize) -> Result<(), String> {
+        if self.healing {
+            return Ok(());
+        }
+        self.soon(300_000, move |w| w.use_tree(index));
+        let TreeClients { clients, connections, oracle, .. } = &mut self.tree;
+        let client = &mut clients[index];
+        let is_alive = |id: &usize| !connections[*id].is_closed && self.now < client.heard_us + PATIENCE_US;
+        let Some(id) = client.connection.filter(is_alive) else {
+            self.connect_to_tree(index);
+            return Ok(());
+        };
+        let connection = &mut connections[id];
+        let Some(since) = connection.since else { return Ok(()) };
+        for _ in 0..self.random.between(1, 5) {
+            let request = match self.random.weighted(&[4, 1, 2]) {
+                0 => {
+                    let (session, number) = (connection.session, connection.sent);
+                    let changes = draw_changes(&tree::name(since, number), &mut client.paths, &mut self.random);
+                    let write = TreeWrite { session, connection: since, number, identities: Vec::new(), changes };
+                    connection.sent += 1;
+                    oracle.sent(&write);
+                    Request::Write(write)
+                }
+                1 => Request::Read,
+                _ => Request::Ping,
+            };
+            connection.inbox.push_back(request);
+        }
+        match self.random.below(60) {
+            0..=3 => self.connect_to_tree(index),
+            ending @ (4 | 5) => {
+                connection.inbox.extend((ending == 4).then_some(Request::Close));
+                (client.session, client.connection) = (None, None);
+            }
+            _ => {}
+        }
+        self.send_to_door(id);
+        Ok(())
+    }
+
+    fn connect_to_tree(&mut self, index: usize) {
+        let (id, node) = (self.tree.connections.len(), self.random.index(self.nodes.len()));
+        let client = &mut self.tree.clients[index];
+        let session = client.session.unwrap_or(SessionId(FIRST_SESSION + id as u64));
+        let create = client.session.is_none().then(|| SessionCreate {
+            id: session,
+            face: SessionFace::Native,
+            ttl_ms: TIMEOUT_MS,
+            on_expire: OnExpire::Delete,
+            name: "zookeeper".into(),
+            metadata: Vec::new(),
+            alias: None,
+            secret: Some(SECRET),
+        });
+        (client.connection, client.heard_us) = (Some(id), self.now);
+        let seen = if create.is_some() { Revision(0) } else { client.seen };
+        let (boot, inbox) = (self.nodes[node].boot, [Request::Connect(create, seen)].into());
+        self.tree.connections.push(Connection { client: index, node, boot, session, inbox, ..Connection::default() });
+        self.trace
+            .say(|| format!("{} us: client {index} opens connection {id} to n{node} for session {session}", self.now));
+        self.send_to_door(id);
+    }
+
+    fn send_to_door(&mut self, id: usize) {
+        let longest = if self.random.chance(1, 6) { 300_000 } else { 1_000 };
+        let delay = self.random.between(30, longest);
+        self.later(delay, move |w| w.serve_tree(id));
+    }
+
+    /// The client of a connection, unless it has left.
+    fn tree_client(&mut self, id: usize) -> Option<&mut Client> {
+        Some(&mut self.tree.clients[self.tree.connections[id].client]).filter(|it| it.connection == Some(id))
+    }
+
+    // The door.
+
+    /// Submits all requests that need not wait, even behind a write that the member refuses.
+    fn serve_tree(&mut self, id: usize) -> Result<(), String> {
+        let connection = &mut self.tree.connections[id];
+        let (node, session) = (connection.node, connection.session);
+        let n = &self.nodes[node];
+        connection.is_closed |= !n.runs() || n.boot != connection.boot;
+        if connection.is_closed || connection.inbox.is_empty() {
+            return Ok(());
+        }
+        if n.paused {
+            self.soon(100_000, move |w| w.serve_tree(id));
+            return Ok(());
+        }
+        let mut refused = Vec::new();
+        while let Some(member) = &mut self.nodes[node].member {
+            let Connection { inbox, next_number, open_writes, .. } = &mut self.tree.connections[id];
+            let is_due = |request: &mut Request| *open_writes == 0 || matches!(request, Request::Write(_));
+            let Some(request) = inbox.pop_front_if(is_due) else { break };
+            let taken = match &request {
+                Request::Connect(create, seen) => {
+                    let create = create.clone().map(Op::SessionCreate);
+                    let connect = Op::TreeConnect { session, secret: SECRET, seen: *seen };
+                    let then = create.into_iter().chain([connect]).collect();
+                    member.submit(Txn { then, ..Txn::default() })
+                }
+                Request::Write(write) => {
+                    let write = TreeWrite { number: *next_number, ..write.clone() };
+                    (*next_number, *open_writes) = (*next_number + 1, *open_writes + 1);
+                    let mut txn = Txn::of(Op::Tree(Box::new(write)));
+                    if let Some(spoil) = self.options.spoil_request {
+                        let machine = member.machine();
+                        spoil(&mut Door { machine, wall_ms: 0, attempt: 1, txn: &mut txn, first: Vec::new() });
+                    }
+                    member.submit(txn)
+                }
+                Request::Read => {
+                    let (paths, at) = (self.tree.oracle.read(node, member.machine())?, member.machine().revision());
+                    if let Some(client) = self.tree_client(id) {
+                        if at < client.seen {
+                            return Err(format!("n{node} reads at {at} for a client that has seen {}", client.seen));
+                        }
+                        (client.paths, client.seen) = (paths, at);
+                    }
+                    continue;
+                }
+                Request::Ping => {
+                    self.guarantees.renewing(session, self.now);
+                    Ok(member.renew(session, 0))
+                }
+                Request::Close => {
+                    self.guarantees.end_asked(session);
+                    self.tree.oracle.closing.insert(session);
+                    member.submit(Txn::of(Op::SessionEnd { session, token: None }))
+                }
+            };
+            let asked = Submitted { id, request, step: self.step, sent_us: self.now };
+            match taken {
+                Ok(ticket) => drop(self.tree.tickets.insert(ticket, asked)),
+                Err(why) => refused.push((asked, Answer::Refused(why))),
+            }
+        }
+        self.poll_soon(node);
+        refused.into_iter().try_for_each(|(asked, answer)| self.answer_tree(asked, answer))
+    }
+
+    /// Hands out the changes of a poll, and takes the answers that are for clients of the tree.
+    pub(super) fn tree_effects(&mut self, node: usize, out: &mut Effects) -> Result<(), String> {
+        let is_late = self.options.bug == Some(Bug::LateEvents) && !out.restored;
+        if !is_late {
+            self.hand_out(node, out)?;
+        }
+        for (ticket, answer) in std::mem::take(&mut out.answers) {
+            match self.tree.tickets.remove(&ticket) {
+                Some(asked) => self.answer_tree(asked, answer)?,
+                None => out.answers.push((ticket, answer)),
+            }
+        }
+        if is_late { self.hand_out(node, out) } else { Ok(()) }
+    }
+
+    /// A connection ends with its session, when that moves, and when a snapshot skips events.
+    fn hand_out(&mut self, node: usize, out: &Effects) -> Result<(), String> {
+        self.tree.oracle.observe(node, &out.changes, out.restored).map_err(|why| format!("n{node}: {why}"))?;
+        if let Some(member) = self.nodes[node].member.as_ref().filter(|_| out.restored) {
+            self.tree.oracle.catch_up(node, member.machine())?;
+            self.tree.connections.iter_mut().for_each(|it| it.is_closed |= it.node == node);
+        }
+        for Change { record, .. } in &out.changes {
+            let Some(session) = tree::session_of(record) else { continue };
+            for (id, it) in self.tree.connections.iter_mut().enumerate() {
+                if (it.node, it.session, it.is_closed) != (node, session, false) || it.since.is_none() {
+                    continue;
+                }
+                it.is_closed = true;
+                if !record.is_tombstone() && self.tree.clients[it.client].connection == Some(id) {
+                    self.counts.add("sessions taken by an abandoned connection", 1);
+                    self.trace.say(|| format!("{} us: connection {id} loses its session to an older one", self.now));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    fn answer_tree(&mut self, asked: Submitted, mut answer: Answer) -> Result<(), String> {
+        let Submitted { id, request, step, sent_us } = asked;
+        let Connection { node, session, .. } = self.tree.connections[id];
+        self.trace.say(|| format!("{} us: n{node} answers on connection {id}: {answer:?}", self.now));
+        if let (Some(spoil), Answer::Done(reply)) = (self.options.spoil_answer, &mut answer) {
+            spoil(&Txn::default(), reply);
+        }
+        let reply = if let Answer::Done(reply) = &answer { Some(reply) } else { None };
+        let done_at = reply.filter(|reply| reply.result.is_ok()).map(|reply| reply.revision);
+        let stays_open = match (request, &answer, done_at) {
+            // The session has a newer connection. It only moves if the client is still here.
+            (Request::Connect(..), _, Some(_)) if reply.is_some_and(is_late_connect) => {
+                let is_here = self.tree_client(id).is_some();
+                self.counts.add("late connects that moved no session", (!is_here).into());
+                self.tree.connections[id].inbox.extend(is_here.then_some(Request::Connect(None, Revision(0))));
+                is_here
+            }
+            (Request::Connect(create, _), _, Some(at)) => {
+                self.tree.oracle.shows(node, at)?;
+                self.tree.connections[id].since = Some(at);
+                self.counts.add("moved sessions", create.is_none().into());
+                if let Some(create) = create {
+                    self.guarantees.created(&create, at.0, sent_us);
+                }
+                true
+            }
+            (Request::Connect(None, _), Answer::Done(_), None) => {
+                self.note_ended_sessions(node)?;
+                self.guarantees.reported_ended(session)?;
+                if let Some(client) = self.tree_client(id) {
+                    client.session = None;
+                }
+                false
+            }
+            (Request::Write(write), Answer::Done(_) | Answer::Refused(_), _) => {
+                self.tree.oracle.answered(node, &write, reply)?;
+                let connection = &mut self.tree.connections[id];
+                connection.open_writes -= 1;
+                let skips = self.options.bug == Some(Bug::SkipLostWrite) && done_at.is_none();
+                if skips {
+                    connection.next_number = connection.next_number.min(write.number);
+                }
+                done_at.is_some() || skips
+            }
+            (Request::Ping, Answer::Renewed(Ok(renewal)), _) => {
+                self.guarantees.renewed(session, renewal.token, step, sent_us, self.now)?;
+                true
+            }
+            _ => false,
+        };
+        self.tree.connections[id].is_closed |= !stays_open;
+        let (now, is_open) = (self.now, !self.tree.connections[id].is_closed);
+        if let Some(client) = self.tree_client(id).filter(|_| is_open) {
+            (client.session, client.heard_us) = (Some(session), now);
+            client.seen = client.seen.max(done_at.unwrap_or_default());
+        }
+        // Requests may have waited for this answer.
+        self.later(0, move |w| w.serve_tree(id));
+        Ok(())
+    }
+}
+
+fn is_late_connect(reply: &Reply) -> bool {
+    matches!(&reply.result, Ok(done) if matches!(done.results[..], [OpReply::SessionCreated { token: 0, .. }]))
+}
+
+/// A write or a multi that first creates a node of this name. What follows may fail, because other
+/// clients use the same nodes.
+fn draw_changes(name: &str, paths: &mut Vec<Arc<str>>, random: &mut Random) -> Vec<TreeChange> {
+    let data = || Some(name.as_bytes().into());
+    let parent: &str = if paths.is_empty() || random.chance(3, 4) { "" } else { random.pick::<Arc<str>>(paths) };
+    let is_sequential = random.chance(2, 3);
+    let create = TreeChange::Create(NewNode {
+        path: format!("{parent}/{name}").into(),
+        data: data(),
+        acl: vec![AclEntry::anyone(perms::ALL)],
+        lasts: if random.chance(2, 3) { Lasts::Session } else { Lasts::UntilDeleted },
+        is_sequential,
+    });
+    let mut changes = vec![create; if is_sequential && random.chance(1, 8) { 2 } else { 1 }];
+    // More deletions in a larger tree keep it small.
+    for _ in 0..random.below(2 + paths.len() as u64 / 6).min(4).min(paths.len() as u64) {
+        let (at, version) = (random.index(paths.len()), *random.pick(&[-1, -1, -1, -1, 0, 1]));
+        let path = (*paths[at]).into();
+        changes.push(match random.below(6) {
+            0 => TreeChange::Check { path, version },
+            1 => TreeChange::SetData { path, data: data(), version },
+            _ => {
+                paths.swap_remove(at);
+                TreeChange::Delete { path, version: -1 }
+            }
+        });
+    }
+    changes
+}
