@@ -35,6 +35,11 @@ pub(crate) fn proof(tally: &mut Tally, member: &str) {
         t.cargo("build --release --bin tenure", &[])
             .and(|| beside(t, &release).with("ZOOKEEPER", &jars).command("python3", &["load.py"]))
     });
+    tally.step("a million nodes from ZooKeeper to us", |t| {
+        let Some(jars) = packages(t, "client") else { return missing() };
+        let release = root().join("target/release/tenure").display().to_string();
+        beside(t, &release).with("ZOOKEEPER", &jars).command("python3", &["move.py", "--nodes", "1000000"])
+    });
 }
 
 /// A Java application, which `script` in `folder` runs on `members` members.

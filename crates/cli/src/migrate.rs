@@ -7,16 +7,17 @@
 //!
 //! With `--follow` the copy keeps applying changes from a watch. The user decides when to switch:
 //! when no client writes to the old cluster any more, Ctrl-C ends the copy. It then catches up,
-//! copies the current leases, and checks that nothing has changed meanwhile.
+//! copies the current leases or compares every node, and checks that nothing has changed meanwhile.
 
 use std::fs::{self, File, OpenOptions};
 use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use serde_json::json;
 use tenure_client::{Proof, grpc};
 use tenure_server::import::{self, Founded, ImportError, Imported, Sum, Summing};
-use tenure_server::zookeeper_source;
+use tenure_server::zookeeper_source::{Mirror, SourceError, Tree};
 use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_stream::StreamExt as _;
@@ -36,6 +37,10 @@ const RETRY: Duration = Duration::from_secs(1);
 const REPORT_EVERY: Duration = Duration::from_secs(10);
 /// How often the copy is compacted like the etcd.
 const COMPACT_EVERY: Duration = Duration::from_secs(60);
+/// How often the copy of a ZooKeeper is compared, to find the changes that fire no event.
+const COMPARE_EVERY: Duration = Duration::from_secs(60);
+/// The switch tries at least this many comparisons, because one may take longer than `QUIET_MAX`.
+const COMPARISONS_MIN: u32 = 3;
 /// The number of lease requests that run at the same time.
 const LEASES_AT_ONCE: usize = 64;
 /// The size of a page of keys, approximately.
@@ -54,13 +59,17 @@ pub(crate) enum MigrateCommand {
 #[derive(Debug, clap::Args)]
 #[command(override_usage = "tenure migrate from-zookeeper [OPTIONS] --data-dir DIR --name NAME SOURCE")]
 pub(crate) struct FromZookeeperArgs {
-    /// A member of the ZooKeeper, as HOST:PORT. Stop its clients first
+    /// Members of the ZooKeeper as HOST:PORT, comma separated. With a chroot such as /kafka at the
+    /// end, only that subtree is copied
     source: String,
     #[command(flatten)]
     member: NewMember,
-    /// For nodes with restricted access, as for `addauth digest`
+    /// Keep copying changes until Ctrl-C; stop the clients of the ZooKeeper first
+    #[arg(long)]
+    follow: bool,
+    /// Log in as with `addauth digest`, to read nodes with restricted access; repeatable
     #[arg(long, env = "TENURE_ZOOKEEPER_LOGIN", hide_env_values = true, value_name = "USER:PASSWORD")]
-    login: Option<String>,
+    login: Vec<String>,
 }
 
 #[derive(Debug, clap::Args)]
@@ -84,45 +93,6 @@ pub(crate) async fn run(common: &Common, command: MigrateCommand) -> Done {
         MigrateCommand::FromEtcd(args) => from_etcd(common, args).await,
         MigrateCommand::FromZookeeper(args) => from_zookeeper(args).await,
     }
-}
-
-/// Reads all nodes until nothing has changed between two readings.
-async fn from_zookeeper(args: FromZookeeperArgs) -> Done {
-    let NewMember { data_dir, name, cluster_token } = &args.member;
-    check_empty(data_dir)?;
-    let read = async || {
-        let tree = zookeeper_source::read(&args.source, args.login.as_deref()).await;
-        tree.map_err(|error| Failure::new(exit::FAILURE, format!("ZooKeeper at {}: {error}", args.source)))
-    };
-    let (began, mut tree) = (Instant::now(), read().await?.0);
-    let zxid = loop {
-        let (again, zxid) = read().await?;
-        if again.nodes == tree.nodes {
-            break zxid;
-        }
-        if began.elapsed() >= QUIET_MAX {
-            return Err(Failure::new(exit::CONFLICT, "nodes still change")
-                .hint("nothing was written. Stop the clients of the ZooKeeper first"));
-        }
-        tree = again;
-    };
-    let (nodes, ephemeral) = (tree.nodes.len(), tree.ephemeral);
-    let made = Imported::of_nodes(tree.nodes, zxid).found(data_dir, name, cluster_token).map_err(refused)?;
-    let folder = data_dir.display();
-    let document = json!({
-        "source": args.source, "data_dir": folder.to_string(), "name": name, "revision": zxid.to_string(),
-        "nodes": nodes.to_string(), "ephemeral_nodes_left_out": ephemeral.to_string(),
-        "sha256": hex(&made.sum.sha256), "member_id": made.member.0.to_string(),
-        "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
-    });
-    show_document(name, document, || {
-        out!("copied {nodes} nodes from {} into {folder}, up to zxid {zxid:#x}", args.source);
-        if ephemeral > 0 {
-            out!("not copied: {ephemeral} ephemeral nodes; their clients create them again");
-        }
-        args.member.print_next_steps();
-        out!("for clients of ZooKeeper, add --zookeeper HOST:PORT");
-    })
 }
 
 async fn from_etcd(common: &Common, args: FromEtcdArgs) -> Done {
@@ -227,6 +197,20 @@ fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     }
 }
 
+/// From now on, Ctrl-C starts the switch instead of ending the program.
+fn interrupts() -> Result<Signal, Failure> {
+    let interrupts = signal(SignalKind::interrupt())?;
+    are_handled(&[rustix::process::Signal::INT]);
+    Ok(interrupts)
+}
+
+/// Announces the switch, and returns if the user cancels it.
+async fn second_interrupt(interrupts: &mut Signal) -> Failure {
+    err!("catching up; press Ctrl-C again to cancel");
+    interrupts.recv().await;
+    Failure::new(exit::CANCELLED, "cancelled; nothing was written")
+}
+
 /// The etcd that is copied.
 struct Source {
     common: Common,
@@ -274,8 +258,7 @@ impl Source {
 
     /// Applies changes until the user wants to switch.
     async fn follow(&self, copy: &mut Imported, data_dir: &Path) -> Result<(), Failure> {
-        let mut interrupts = signal(SignalKind::interrupt())?;
-        are_handled(&[rustix::process::Signal::INT]);
+        let mut interrupts = interrupts()?;
         err!(
             "copied up to revision {}; following: stop the clients of the etcd, then press Ctrl-C to switch",
             copy.revision()
@@ -296,9 +279,9 @@ impl Source {
                 }
             }
         }
-        err!("catching up; press Ctrl-C again to cancel");
         tokio::select! {
-            _ = interrupts.recv() => Err(Failure::new(exit::CANCELLED, "cancelled; nothing was written")),
+            biased;
+            cancelled = second_interrupt(&mut interrupts) => Err(cancelled),
             done = self.switch(copy, data_dir) => done,
         }
     }
@@ -542,5 +525,209 @@ impl Changes {
             copy.follow(&std::mem::take(&mut self.held)).map_err(refused)?;
         }
         Ok(None)
+    }
+}
+
+async fn from_zookeeper(args: FromZookeeperArgs) -> Done {
+    let address = args.source.parse().map_err(|why: String| {
+        Failure::usage(why).hint("use HOST:PORT, or a connect string such as zk1:2181,zk2:2181/kafka")
+    })?;
+    let logins: Vec<String> = args.login.iter().filter(|login| !login.is_empty()).cloned().collect();
+    if logins.iter().any(|login| !login.contains(':')) {
+        return Err(Failure::usage("--login needs USER:PASSWORD"));
+    }
+    check_empty(&args.member.data_dir)?;
+    let mut mirror = Mirror::open(address, logins).await.map_err(|error| match error {
+        SourceError::Lost(why) => Failure::new(exit::UNAVAILABLE, format!("no ZooKeeper answers ({why})"))
+            .hint("use its clientPort, without TLS, and check that it has a leader"),
+        error => unreadable(error),
+    })?;
+    if args.follow && !mirror.is_watching() {
+        err!("warning: this ZooKeeper has no recursive watches, which came with 3.6. The copy");
+        err!("compares all nodes every {} s instead, and the switch takes longer", COMPARE_EVERY.as_secs());
+    }
+    copy_zookeeper(&mut mirror).await?;
+    let tree = match args.follow {
+        true => follow_zookeeper(&mut mirror).await?,
+        false => switch_zookeeper(&mut mirror).await?,
+    };
+    found_from_zookeeper(mirror, tree, &args).await
+}
+
+/// Reads every node once.
+async fn copy_zookeeper(mirror: &mut Mirror) -> Result<(), Failure> {
+    let (mut reported, mut waited) = (Instant::now(), Duration::ZERO);
+    while !mirror.is_complete() {
+        if let Err(error) = mirror.step().await {
+            let began = Instant::now();
+            reconnect(mirror, error, || waited + began.elapsed() >= QUIET_MAX).await?;
+            waited += began.elapsed();
+        }
+        if reported.elapsed() >= REPORT_EVERY {
+            reported = Instant::now();
+            err!("copying: {} nodes", mirror.count());
+        }
+    }
+    Ok(())
+}
+
+/// Connects again if the error is a lost connection, until that works or `gives_up` returns true.
+async fn reconnect(mirror: &mut Mirror, mut error: SourceError, gives_up: impl Fn() -> bool) -> Result<(), Failure> {
+    let mut reported: Option<Instant> = None;
+    loop {
+        if !matches!(error, SourceError::Lost(_)) || gives_up() {
+            return Err(unreadable(error));
+        }
+        if reported.is_none_or(|reported| reported.elapsed() >= REPORT_EVERY) {
+            reported = Some(Instant::now());
+            err!("warning: the ZooKeeper does not answer ({error}); still trying");
+        }
+        tokio::time::sleep(RETRY).await;
+        match mirror.reconnect().await {
+            Ok(()) => break,
+            Err(next) => error = next,
+        }
+    }
+    err!("connected again; comparing all nodes to find the missed changes");
+    Ok(())
+}
+
+/// Applies changes until the user wants to switch, and then switches.
+async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
+    let mut interrupts = interrupts()?;
+    err!("copied {} nodes up to zxid {:#x}", mirror.count(), mirror.zxid());
+    err!("following: stop the clients of the ZooKeeper, then press Ctrl-C to switch");
+    // A step of the mirror cannot be interrupted, so the loop checks this between steps.
+    let switch_wanted = AtomicBool::new(false);
+    let cancel = async {
+        interrupts.recv().await;
+        switch_wanted.store(true, Ordering::Relaxed);
+        second_interrupt(&mut interrupts).await
+    };
+    let work = async {
+        let (mut reported, mut compared, mut reported_zxid) = (Instant::now(), Instant::now(), mirror.zxid());
+        while !switch_wanted.load(Ordering::Relaxed) {
+            let stepped = if mirror.is_complete() && compared.elapsed() >= COMPARE_EVERY {
+                mirror.begin_comparison().await
+            } else {
+                mirror.step().await
+            };
+            if let Err(error) = stepped {
+                // The wait is limited only once the clients are stopped.
+                let began = std::sync::OnceLock::new();
+                let is_late = || began.get_or_init(Instant::now).elapsed() >= QUIET_MAX;
+                reconnect(mirror, error, || switch_wanted.load(Ordering::Relaxed) && is_late()).await?;
+            }
+            // The pause between two comparisons begins when the first one ends.
+            if mirror.is_comparing() {
+                compared = Instant::now();
+            }
+            if reported.elapsed() >= REPORT_EVERY && mirror.zxid() > reported_zxid && mirror.is_watching() {
+                (reported, reported_zxid) = (Instant::now(), mirror.zxid());
+                err!("following: zxid {reported_zxid:#x}, {} nodes", mirror.count());
+            }
+        }
+        switch_zookeeper(mirror).await
+    };
+    tokio::select! {
+        biased;
+        cancelled = cancel => Err(cancelled),
+        tree = work => tree,
+    }
+}
+
+/// Compares all nodes until no client has written during a comparison.
+async fn switch_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
+    let (began, first) = (Instant::now(), mirror.zxid());
+    let (mut comparisons, mut losses) = (0, 0);
+    while began.elapsed() < QUIET_MAX || comparisons < COMPARISONS_MIN {
+        let tree = async {
+            mirror.begin_comparison().await?;
+            let mut reported = Instant::now();
+            while !mirror.is_complete() {
+                mirror.step().await?;
+                if reported.elapsed() >= REPORT_EVERY {
+                    reported = Instant::now();
+                    err!("still comparing {} nodes", mirror.count());
+                }
+            }
+            match mirror.is_exact().await? {
+                true => mirror.take_tree().await.map(Some),
+                false => mirror.wait().await.map(|()| None),
+            }
+        };
+        match tree.await {
+            Ok(Some(tree)) => return Ok(tree),
+            Ok(None) => comparisons += 1,
+            Err(error) => {
+                let limit = QUIET_MAX + began.elapsed();
+                reconnect(mirror, error, || began.elapsed() >= limit || losses >= COMPARISONS_MIN).await?;
+                losses += 1;
+            }
+        }
+    }
+    let why = format!("the ZooKeeper is still written to: its zxid rose from {first:#x} to {:#x}", mirror.zxid());
+    Err(Failure::new(exit::CONFLICT, why).hint("nothing was written. Stop its clients before the copy ends"))
+}
+
+/// Writes the folder and prints a summary.
+async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> Done {
+    let Tree { nodes, zxid, ephemeral, left_out, unknown_schemes } = tree;
+    let NewMember { data_dir, name, cluster_token } = &args.member;
+    let (count, folder) = (nodes.len(), data_dir.display());
+    err!("all nodes are compared; writing the folder");
+    let writing = tokio::task::spawn_blocking({
+        let (data_dir, name, cluster_token) = (data_dir.clone(), name.clone(), cluster_token.clone());
+        move || Imported::of_nodes(nodes, zxid).found(&data_dir, &name, &cluster_token)
+    });
+    // The watch continues meanwhile, to notice clients that were not stopped.
+    let mut is_connected = true;
+    while is_connected && !writing.is_finished() {
+        is_connected = mirror.wait().await.is_ok();
+    }
+    let made = writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(refused)?;
+    let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
+    if let Some(path) = &changed {
+        err!("warning: the ZooKeeper is still written to; the folder lacks a later change of");
+        err!("{path}");
+    }
+    for (scheme, entries) in &unknown_schemes {
+        err!("warning: Tenure has no `{scheme}` logins, so {entries} ACL entries match no client");
+    }
+    let sha256 = hex(&made.sum.sha256);
+    let document = json!({
+        "source": args.source, "data_dir": folder.to_string(), "name": name, "revision": zxid.to_string(),
+        "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
+        "ephemeral_nodes_left_out": ephemeral.to_string(), "left_out": left_out,
+        "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(), "changed_after_the_copy": changed,
+        "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
+    });
+    show_document(name, document, || {
+        out!("copied {} into {folder}", args.source);
+        out!("{count} nodes with their ACLs, versions and counters, up to zxid {zxid:#x}");
+        out!("the copy equals the ZooKeeper, and the folder was read back and verified:");
+        out!("sha256 {sha256}");
+        if ephemeral > 0 {
+            out!("not copied: {ephemeral} ephemeral nodes; their clients create them again");
+        }
+        for what in &left_out {
+            out!("not copied: {what}");
+        }
+        out!("any containers and TTL nodes are now persistent: ZooKeeper hides their type");
+        args.member.print_next_steps();
+        out!("add --zookeeper HOST:PORT to `tenure serve`; later changes are not copied");
+    })
+}
+
+fn unreadable(error: SourceError) -> Failure {
+    let why = error.to_string();
+    match error {
+        SourceError::Lost(_) => Failure::new(exit::UNAVAILABLE, format!("the ZooKeeper does not answer: {why}"))
+            .hint("nothing was written. Try again"),
+        SourceError::Unreadable(_) | SourceError::HiddenAcl(_) => Failure::new(exit::DENIED, why)
+            .hint("add --login for a user with READ and ADMIN there, or for the super user"),
+        SourceError::Login => Failure::new(exit::DENIED, why),
+        SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, why),
+        SourceError::Malformed | SourceError::Refused { .. } => Failure::new(exit::FAILURE, why),
     }
 }

@@ -1,115 +1,637 @@
-//! Reads the nodes of a real ZooKeeper, to move them here.
+//! Keeps a copy of the nodes of a real ZooKeeper up to date, to move them here.
+//!
+//! ZooKeeper cannot be read at one zxid, and its events only name a path. So the [`Mirror`] sets a
+//! recursive watch, walks the tree, and reads a node and its parent again after each event.
+//!
+//! Events are not enough. A new ACL fires none, nor does a node that the login may not read. They
+//! are lost with the connection, and releases before 3.6 have no such watch. Gaps between zxids do
+//! not help, because sessions and failed writes use zxids, too. Only a comparison finds everything:
+//!
+//! 1. It reads the data and the stat of every known node, and copies the nodes that differ.
+//! 2. It lists the children of a node if ZooKeeper counts more or fewer than the copy has.
+//!
+//! The copy is exact if the zxid did not move during a comparison, or if the comparison found no
+//! change. Versions only rise, so a node that is equal at two times was the same in between.
+//!
+//! ZooKeeper shows containers and TTL nodes as ordinary nodes, so that is how they are copied.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::mem::{replace, take};
+use std::ops::Bound;
+use std::str::FromStr;
 use std::time::Duration;
 
-use tenure_machine::{LogTime, Node, Revision, Touched, WallTime, perms};
+use tenure_machine::{AclEntry, LogTime, Node, Revision, Touched, WallTime, perms};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::jute::{Malformed, Reader, Write as _};
-use super::requests::{NO_AUTH, NO_NODE, answer, op};
+use super::requests::{AUTH_FAILED, NO_AUTH, NO_NODE, op};
 
-/// The number of nodes that are asked for together.
+/// The number of nodes that are requested together. ZooKeeper slows down all its clients when a
+/// thousand requests are open.
 const AT_ONCE: usize = 200;
+/// A comparison sends this many `multiRead` requests together, for about this many bytes each.
+const MULTI_READS: usize = 8;
+const MULTI_READ_BYTES: usize = 256 << 10;
+/// The size of a stat.
+const STAT_BYTES: usize = 68;
+/// The largest answer. It holds the names of ten million children.
+const FRAME_MAX: usize = 512 << 20;
+/// With more unread changes than this, the mirror drops them and compares instead.
+const CHANGED_MAX: usize = 1_000_000;
 const SESSION_MS: i32 = 30_000;
-/// How long an answer may take.
-const PATIENCE: Duration = Duration::from_secs(30);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long events collect between two readings. A busy node is read once in this time.
+const PAUSE: Duration = Duration::from_millis(50);
 
-/// All nodes except the ephemeral ones, which their clients create again.
-#[derive(Debug, Default, PartialEq)]
+/// The request number in the header of an event.
+const EVENT: i32 = -1;
+const DATA_CHANGED: i32 = 3;
+const RECURSIVE: i32 = 1;
+const SESSION_EXPIRED: i32 = -112;
+const THROTTLED: i32 = -127;
+/// ZooKeeper's own nodes are here. They are not part of the data.
+const OWN: &str = "/zookeeper";
+const QUOTAS: &str = "/zookeeper/quota";
+
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    /// [`Mirror::reconnect`] may help.
+    #[error("{0}")]
+    Lost(String),
+    #[error("the server does not speak ZooKeeper's protocol")]
+    Malformed,
+    #[error("the ZooKeeper refuses the login")]
+    Login,
+    #[error("no permission to read {0}")]
+    Unreadable(Box<str>),
+    #[error("no permission to read the password hashes in the ACL of {0}")]
+    HiddenAcl(Box<str>),
+    #[error("the ZooKeeper has no node {0}")]
+    NoRoot(Box<str>),
+    #[error("the ZooKeeper refuses a request for {path} with error {code}")]
+    Refused { path: Box<str>, code: i32 },
+}
+
+impl From<io::Error> for SourceError {
+    fn from(error: io::Error) -> Self {
+        Self::Lost(match error.kind() {
+            io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset => "it closed the connection".to_owned(),
+            io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
+            _ => error.to_string(),
+        })
+    }
+}
+
+impl From<Malformed> for SourceError {
+    fn from(_: Malformed) -> Self {
+        Self::Malformed
+    }
+}
+
+/// A connect string, as in `zk1:2181,zk2:2181/kafka`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Address {
+    hosts: Vec<String>,
+    /// Only this node and the nodes below it are copied. They keep their full paths.
+    root: Box<str>,
+}
+
+impl FromStr for Address {
+    type Err = String;
+
+    fn from_str(text: &str) -> Result<Self, String> {
+        let (hosts, root) = text.find('/').map_or((text, "/"), |at| text.split_at(at));
+        let host = |host: &str| match host.rsplit_once(':').filter(|_| !host.ends_with(']')) {
+            Some((name, port)) if !name.is_empty() && port.parse::<u16>().is_ok() => Ok(host.to_owned()),
+            None if !host.is_empty() => Ok(format!("{host}:2181")),
+            _ => Err(format!("`{text}` is not the address of a ZooKeeper")),
+        };
+        let hosts = hosts.split(',').map(str::trim).map(host).collect::<Result<_, _>>()?;
+        if is_own(root) || (root != "/" && root[1..].split('/').any(|name| matches!(name, "" | "." | ".."))) {
+            return Err(format!("`{root}` is not a valid chroot"));
+        }
+        Ok(Self { hosts, root: root.into() })
+    }
+}
+
+/// The result of a copy.
+#[derive(Debug, Default)]
 pub struct Tree {
     pub nodes: BTreeMap<Box<str>, Node>,
+    pub zxid: u64,
+    /// The number of ephemeral nodes. They are left out, and their clients create them again.
     pub ephemeral: u64,
+    /// Quotas, and nodes that clients have put below `/zookeeper`.
+    pub left_out: Vec<String>,
+    /// How many ACL entries use each scheme that no client can log in with here.
+    pub unknown_schemes: BTreeMap<Box<str>, u64>,
 }
 
-struct Source {
-    stream: BufReader<TcpStream>,
-    zxid: u64,
+/// A copy of a tree that may still change.
+///
+/// No future of this type may be dropped and then followed by another call: the answers would no
+/// longer match the requests.
+pub struct Mirror {
+    address: Address,
+    logins: Vec<String>,
+    connection: Connection,
+    /// Includes the ephemeral nodes, because their parents count them.
+    nodes: BTreeMap<Box<str>, Entry>,
+    /// The ancestors of a chroot. They are read only once.
+    ancestors: Vec<(Box<str>, Node)>,
+    /// Nodes to read, and nodes whose children must be listed.
+    unread: Vec<Box<str>>,
+    unlisted: Vec<Box<str>>,
+    comparison: Comparison,
+    /// Counts the changes of the copy. The end of a session is not one of them.
+    changes: u64,
+    /// The zxid and `changes` at the start of the last comparison.
+    start: (u64, u64),
 }
 
-/// Reads all nodes, with the zxid of the newest change. `login` is a user with a password, as in
-/// `addauth digest`. What changes meanwhile may be old or new in the result.
-pub async fn read(address: &str, login: Option<&str>) -> io::Result<(Tree, u64)> {
-    let mut source = Source { stream: BufReader::new(TcpStream::connect(address).await?), zxid: 0 };
-    let mut hello = Vec::new();
-    hello.int(0);
-    hello.long(0);
-    hello.int(SESSION_MS);
-    hello.long(0);
-    hello.bytes(Some(&[0; 16]));
-    hello.flag(false);
-    source.send(&hello).await?;
-    source.frame().await?;
-    if let Some(login) = login {
-        let mut body = Vec::new();
-        body.int(0);
-        body.text("digest");
-        body.bytes(Some(login.as_bytes()));
-        source.ask(op::AUTH, &body).await?;
-        if source.answer().await?.0 != 0 {
-            return Err(io::Error::other("it refuses the login"));
+struct Entry {
+    node: Node,
+    /// How many of its children the copy has.
+    known_children: u32,
+}
+
+/// The next step of a comparison.
+enum Comparison {
+    Nodes { from: Bound<Box<str>> },
+    Children,
+    Done,
+}
+
+impl Mirror {
+    /// Connects. Call [`Self::step`] until [`Self::is_complete`] to copy the tree. Each login is a
+    /// user with a password, as in `addauth digest`.
+    pub async fn open(address: Address, logins: Vec<String>) -> Result<Self, SourceError> {
+        let mut connection = Connection::open(&address, &logins, 0).await?;
+        let paths = std::iter::successors(parent_of(&address.root), |path| parent_of(path));
+        let paths: Vec<Box<str>> = paths.map(Into::into).collect();
+        let nodes = connection.nodes(&paths).await?;
+        Ok(Self {
+            ancestors: paths.into_iter().zip(nodes).filter_map(|(path, node)| Some((path, node?))).collect(),
+            unread: vec![address.root.clone()],
+            address,
+            logins,
+            connection,
+            nodes: BTreeMap::new(),
+            unlisted: Vec::new(),
+            comparison: Comparison::Done,
+            changes: 0,
+            start: (0, 0),
+        })
+    }
+
+    /// Continues after [`SourceError::Lost`]. A comparison finds what happened in the meantime.
+    pub async fn reconnect(&mut self) -> Result<(), SourceError> {
+        // The next host comes first, in case this one still accepts connections but does not work.
+        self.address.hosts.rotate_left(1);
+        self.connection = Connection::open(&self.address, &self.logins, self.connection.zxid).await?;
+        (self.unread, self.unlisted) = (vec![self.address.root.clone()], Vec::new());
+        self.begin_comparison().await
+    }
+
+    /// False if the ZooKeeper has no recursive watches. Then only comparisons find changes.
+    pub fn is_watching(&self) -> bool {
+        self.connection.is_watching
+    }
+
+    pub fn zxid(&self) -> u64 {
+        self.connection.zxid
+    }
+
+    /// The number of nodes so far, including ephemeral ones.
+    pub fn count(&self) -> usize {
+        self.nodes.len()
+    }
+
+    pub fn is_comparing(&self) -> bool {
+        !matches!(self.comparison, Comparison::Done)
+    }
+
+    /// True when the first copy or a comparison has ended. Events may still be waiting.
+    pub fn is_complete(&self) -> bool {
+        self.unread.is_empty() && self.unlisted.is_empty() && !self.is_comparing()
+    }
+
+    /// Copies the nodes that events have named, and then does a small part of the remaining work.
+    /// If there is none, it waits briefly for more events.
+    pub async fn step(&mut self) -> Result<(), SourceError> {
+        self.read_changed().await?;
+        let some = |paths: &mut Vec<Box<str>>| paths.split_off(paths.len().saturating_sub(AT_ONCE));
+        if !self.unread.is_empty() {
+            let paths = some(&mut self.unread);
+            return self.read(paths).await;
+        }
+        if !self.unlisted.is_empty() {
+            let children = self.connection.children(&some(&mut self.unlisted)).await?;
+            self.unread.extend(children.into_iter().filter(|path| !is_own(path) && !self.nodes.contains_key(path)));
+            return Ok(());
+        }
+        match replace(&mut self.comparison, Comparison::Done) {
+            Comparison::Nodes { from } => self.compare(from).await?,
+            Comparison::Children => self.unlisted = self.miscounted().map(Into::into).collect(),
+            Comparison::Done => self.wait().await?,
+        }
+        Ok(())
+    }
+
+    /// Waits briefly, and keeps the session alive.
+    pub async fn wait(&mut self) -> Result<(), SourceError> {
+        tokio::time::sleep(PAUSE).await;
+        self.connection.request(op::PING, &[]);
+        self.connection.answer().await.map(drop)
+    }
+
+    /// Starts to compare every node. [`Self::step`] does the work.
+    pub async fn begin_comparison(&mut self) -> Result<(), SourceError> {
+        self.connection.sync().await?;
+        let zxid = self.zxid();
+        self.read_changed().await?;
+        (self.start, self.comparison) = ((zxid, self.changes), Comparison::Nodes { from: Bound::Unbounded });
+        Ok(())
+    }
+
+    /// Whether the comparison that has just ended proves that the copy equals the ZooKeeper. It
+    /// does not if a client wrote in the meantime.
+    pub async fn is_exact(&mut self) -> Result<bool, SourceError> {
+        self.connection.sync().await?;
+        self.read_changed().await?;
+        let was_quiet = self.zxid() == self.start.0 || self.changes == self.start.1;
+        Ok(was_quiet && self.is_complete() && self.connection.changed.is_empty() && self.miscounted().next().is_none())
+    }
+
+    /// Takes the copy. Afterwards, only [`Self::wait`] and [`Self::close`] make sense.
+    pub async fn take_tree(&mut self) -> Result<Tree, SourceError> {
+        let mut tree = Tree { zxid: self.zxid(), ..Tree::default() };
+        let own = self.connection.own_nodes().await?;
+        tree.left_out = own.iter().filter_map(|path| left_out(path, &self.address.root)).collect();
+        let mut nodes = take(&mut self.ancestors);
+        for (path, entry) in take(&mut self.nodes) {
+            if is_ephemeral(&entry.node) {
+                self.nodes.insert(path, entry);
+                continue;
+            }
+            for unknown in entry.node.acl.iter().filter(|it| !matches!(&*it.scheme, "world" | "digest" | "ip")) {
+                *tree.unknown_schemes.entry(unknown.scheme.clone()).or_default() += 1;
+            }
+            nodes.push((path, entry.node));
+        }
+        (tree.nodes, tree.ephemeral) = (nodes.into_iter().collect(), self.nodes.len() as u64);
+        Ok(tree)
+    }
+
+    /// Ends the session. Returns a node that changed after [`Self::take_tree`], if there is an
+    /// event for one.
+    pub async fn close(mut self) -> Result<Option<Box<str>>, SourceError> {
+        self.connection.sync().await?;
+        self.connection.request(op::CLOSE, &[]);
+        self.connection.answer().await?;
+        // Only the ephemeral nodes are still here.
+        Ok(self.connection.changed.into_keys().find(|path| !self.nodes.contains_key(path)))
+    }
+
+    async fn read_changed(&mut self) -> Result<(), SourceError> {
+        let mut paths = BTreeSet::new();
+        for (path, came_or_went) in take(&mut self.connection.changed) {
+            if came_or_went && path != self.address.root {
+                paths.extend(parent_of(&path).map(Box::<str>::from));
+            }
+            paths.insert(path);
+        }
+        // A parent comes before its children in this order.
+        let mut paths = paths.into_iter().peekable();
+        while paths.peek().is_some() {
+            self.read(paths.by_ref().take(AT_ONCE).collect()).await?;
+        }
+        Ok(())
+    }
+
+    async fn read(&mut self, paths: Vec<Box<str>>) -> Result<(), SourceError> {
+        let nodes = self.connection.nodes(&paths).await?;
+        for (path, node) in paths.into_iter().zip(nodes) {
+            match node {
+                Some(node) => self.put(path, node),
+                None if path == self.address.root => return Err(SourceError::NoRoot(path)),
+                None => self.remove(&path),
+            }
+        }
+        Ok(())
+    }
+
+    fn put(&mut self, path: Box<str>, node: Node) {
+        if let Some(Entry { node: old, .. }) = self.nodes.get_mut(&path) {
+            // These also change when a session ends. Any other child that comes or goes is counted
+            // by itself.
+            (old.children, old.children_changed) = (node.children, node.children_changed);
+            self.changes += u64::from(*old != node && !(is_ephemeral(old) && is_ephemeral(&node)));
+            *old = node;
+            return;
+        }
+        if path != self.address.root {
+            // The walk will find this node again when it reaches the parent.
+            let Some(parent) = parent_of(&path).and_then(|parent| self.nodes.get_mut(parent)) else { return };
+            parent.known_children += 1;
+        }
+        if node.children > 0 {
+            self.unlisted.push(path.clone());
+        }
+        self.changes += 1;
+        // `/zookeeper` is a child of the root, but is not in the copy.
+        let known_children = u32::from(&*path == "/");
+        self.nodes.insert(path, Entry { node, known_children });
+    }
+
+    /// Removes a node and everything below it.
+    fn remove(&mut self, path: &str) {
+        let Some(entry) = self.nodes.remove(path) else { return };
+        // Without events, a child that went unnoticed could hide a new one in its parent's count.
+        self.changes += u64::from(!is_ephemeral(&entry.node) || !self.is_watching());
+        if entry.known_children > 0 {
+            // The next letter after `/` is `0`.
+            let below = Box::<str>::from(format!("{path}/"))..format!("{path}0").into();
+            let below: Vec<Box<str>> = self.nodes.range(below).map(|(path, _)| path.clone()).collect();
+            for path in below {
+                self.nodes.remove(&path);
+            }
+        }
+        if let Some(parent) = parent_of(path).and_then(|parent| self.nodes.get_mut(parent)) {
+            parent.known_children -= 1;
         }
     }
-    let (mut tree, mut wanted) = (Tree::default(), vec!["/".to_owned()]);
-    while !wanted.is_empty() {
-        let some = wanted.split_off(wanted.len().saturating_sub(AT_ONCE));
-        for path in &some {
-            for number in [op::GET_ACL, op::GET_DATA, op::GET_CHILDREN] {
-                let mut body = Vec::new();
-                body.text(path);
-                if number != op::GET_ACL {
-                    body.flag(false);
+
+    /// Compares some nodes with what Tenure would answer for them, and notes the ones to read
+    /// again.
+    async fn compare(&mut self, from: Bound<Box<str>>) -> Result<(), SourceError> {
+        // `multiRead` came with the same release as the watch.
+        let is_multi = self.is_watching();
+        let (requests, bytes) = if is_multi { (MULTI_READS, MULTI_READ_BYTES) } else { (AT_ONCE, 0) };
+        let mut rest = self.nodes.range((from, Bound::Unbounded)).peekable();
+        let mut groups = Vec::new();
+        while groups.len() < requests && rest.peek().is_some() {
+            let (mut group, mut body, mut size) = (Vec::new(), Vec::new(), 0);
+            while size <= bytes
+                && let Some((path, Entry { node, .. })) = rest.next()
+            {
+                if is_multi {
+                    part_header(&mut body, op::GET_DATA, false);
                 }
-                source.ask(number, &body).await?;
+                body.text(path);
+                body.flag(false);
+                size += path.len() + node.data.as_ref().map_or(0, |data| data.len()) + STAT_BYTES;
+                group.push((path, node));
+            }
+            if is_multi {
+                part_header(&mut body, -1, true);
+            }
+            self.connection.request(if is_multi { op::MULTI_READ } else { op::GET_DATA }, &body);
+            groups.push(group);
+        }
+        self.comparison = match rest.next() {
+            Some((path, _)) => Comparison::Nodes { from: Bound::Included(path.clone()) },
+            None => Comparison::Children,
+        };
+        let mut stat = Vec::new();
+        for group in groups {
+            let (code, body) = self.connection.answer().await?;
+            let r = &mut Reader(&body);
+            for (path, node) in group {
+                let is_equal = code == 0 && (!is_multi || is_part_found(r)?) && {
+                    let data = r.bytes()?;
+                    let (theirs, rest) = r.0.split_at_checked(STAT_BYTES).ok_or(Malformed)?;
+                    r.0 = rest;
+                    stat.clear();
+                    stat.stat(node);
+                    data == node.data.as_deref() && theirs == stat
+                };
+                if !is_equal {
+                    self.unread.push(path.clone());
+                }
             }
         }
-        for path in some {
-            let answers = [source.answer().await?, source.answer().await?, source.answer().await?];
-            let codes = answers.each_ref().map(|(code, _)| *code);
-            if codes.contains(&NO_AUTH) {
-                return Err(io::Error::other(format!("this login may not read {path}")));
+        Ok(())
+    }
+
+    /// The nodes that have more or fewer children in ZooKeeper than in the copy.
+    fn miscounted(&self) -> impl Iterator<Item = &str> {
+        self.nodes.iter().filter(|(_, entry)| entry.node.children != entry.known_children).map(|(path, _)| &**path)
+    }
+}
+
+/// One session at one server.
+struct Connection {
+    stream: BufReader<TcpStream>,
+    /// Requests that are not sent yet.
+    out: Vec<u8>,
+    /// The highest zxid of any answer.
+    zxid: u64,
+    is_watching: bool,
+    /// Nodes to read again, each with whether it was created or deleted.
+    changed: BTreeMap<Box<str>, bool>,
+}
+
+impl Connection {
+    /// Connects to the first host that answers. A server that has not reached `zxid` refuses, so a
+    /// ZooKeeper that has lost its data cannot empty the copy.
+    async fn open(address: &Address, logins: &[String], zxid: u64) -> Result<Self, SourceError> {
+        let mut reasons = Vec::new();
+        for host in &address.hosts {
+            let connect = async {
+                let mut connection = Self::log_in(host, logins, zxid).await?;
+                let mut body = Vec::new();
+                body.text(&address.root);
+                body.int(RECURSIVE);
+                connection.request(op::ADD_WATCH, &body);
+                connection.is_watching = connection.answer().await?.0 == 0;
+                // ZooKeeper closes the connection after a request that it does not know.
+                if connection.is_watching { Ok(connection) } else { Self::log_in(host, logins, zxid).await }
+            };
+            reasons.push(match timeout(CONNECT_TIMEOUT, connect).await {
+                Ok(Err(error @ (SourceError::Lost(_) | SourceError::Malformed))) => format!("{host}: {error}"),
+                Ok(result) => return result,
+                Err(_) => format!("{host}: no answer for {} s", CONNECT_TIMEOUT.as_secs()),
+            });
+        }
+        Err(SourceError::Lost(reasons.join("; ")))
+    }
+
+    async fn log_in(host: &str, logins: &[String], zxid: u64) -> Result<Self, SourceError> {
+        let stream = TcpStream::connect(host).await?;
+        stream.set_nodelay(true)?;
+        let stream = BufReader::with_capacity(64 << 10, stream);
+        let mut connection = Self { stream, out: Vec::new(), zxid, is_watching: false, changed: BTreeMap::new() };
+        let mut hello = Vec::new();
+        hello.int(0);
+        hello.long(zxid as i64);
+        hello.int(SESSION_MS);
+        hello.long(0);
+        hello.bytes(Some(&[0; 16]));
+        hello.flag(false);
+        connection.out.bytes(Some(&hello));
+        if connection.frame(37).await?.len() < 36 {
+            return Err(SourceError::Malformed);
+        }
+        for login in logins {
+            let mut body = Vec::new();
+            body.int(0);
+            body.text("digest");
+            body.text(login);
+            connection.request(op::AUTH, &body);
+            if connection.answer().await?.0 == AUTH_FAILED {
+                return Err(SourceError::Login);
             }
-            // It was deleted meanwhile.
-            if codes.contains(&NO_NODE) {
+        }
+        Ok(connection)
+    }
+
+    /// Brings the server up to date with its leader. All earlier events have arrived afterwards.
+    async fn sync(&mut self) -> Result<(), SourceError> {
+        self.request_for(op::SYNC, "/");
+        self.answer_for("/").await.map(drop)
+    }
+
+    /// Reads nodes. `None` stands for a node that does not exist.
+    async fn nodes(&mut self, paths: &[Box<str>]) -> Result<Vec<Option<Node>>, SourceError> {
+        for path in paths {
+            self.request_for(op::GET_ACL, path);
+            self.request_for(op::GET_DATA, path);
+        }
+        let mut nodes = Vec::with_capacity(paths.len());
+        for path in paths {
+            let (Some(acl), Some(data)) = (self.answer_for(path).await?, self.answer_for(path).await?) else {
+                nodes.push(None);
                 continue;
+            };
+            let (acl, data) = (&mut Reader(&acl), &mut Reader(&data));
+            let (mut entries, earlier) = (acl.acl()?, node_of(acl)?);
+            let bytes = data.bytes()?;
+            let mut node = Node { data: bytes.map(Into::into), ..node_of(data)? };
+            if is_hidden(&entries) && !is_ephemeral(&earlier) {
+                return Err(SourceError::HiddenAcl(path.clone()));
             }
-            if codes != [0; 3] {
-                return Err(io::Error::other(format!("it refuses to read {path}: {codes:?}")));
+            if matches!(&entries[..], [all] if all.perms == perms::ALL && &*all.scheme == "world") {
+                entries.clear();
             }
-            let [acl, data, children] = answers.each_ref().map(|(_, body)| &**body);
-            let node = node(acl, data).map_err(|Malformed| malformed())?;
-            let is_ephemeral = !matches!(node.owner >> 56, 0x80 | 0xff) && node.owner != 0;
-            if is_ephemeral {
-                tree.ephemeral += 1;
-                continue;
+            // The ACL may have changed between the two answers. With the numbers that belong to it,
+            // the next comparison finds that.
+            (node.acl, node.acl_version, node.created) = (entries, earlier.acl_version, earlier.created);
+            nodes.push(Some(node));
+        }
+        Ok(nodes)
+    }
+
+    /// The paths of the children of all these nodes.
+    async fn children(&mut self, paths: &[Box<str>]) -> Result<Vec<Box<str>>, SourceError> {
+        for path in paths {
+            self.request_for(op::GET_CHILDREN, path);
+        }
+        let mut children = Vec::new();
+        for path in paths {
+            let Some(body) = self.answer_for(path).await? else { continue };
+            let parent = path.trim_end_matches('/');
+            children.extend(Reader(&body).list(|r| Ok(format!("{parent}/{}", r.text()?).into_boxed_str()))?);
+        }
+        Ok(children)
+    }
+
+    /// The nodes below `/zookeeper`, as far as the login may read them.
+    async fn own_nodes(&mut self) -> Result<BTreeSet<Box<str>>, SourceError> {
+        let (mut found, mut unlisted) = (BTreeSet::new(), vec![Box::<str>::from(OWN)]);
+        while let Some(path) = unlisted.pop() {
+            match self.children(std::slice::from_ref(&path)).await {
+                Err(SourceError::Unreadable(_)) => {}
+                children => unlisted.extend(children?),
             }
-            let children = Reader(children).list(|r| r.text().map(str::to_owned)).map_err(|Malformed| malformed())?;
-            let below = if path == "/" { "" } else { &path };
-            // ZooKeeper's own nodes are not part of the data.
-            let children = children.iter().filter(|name| path != "/" || *name != "zookeeper");
-            wanted.extend(children.map(|name| format!("{below}/{name}")));
-            tree.nodes.insert(path.into(), node);
+            found.insert(path);
+        }
+        Ok(found)
+    }
+
+    fn request(&mut self, number: i32, body: &[u8]) {
+        self.out.int(body.len() as i32 + 8);
+        // Answers come in the order of the requests, so these need no numbers of their own.
+        self.out.int(1);
+        self.out.int(number);
+        self.out.put(body);
+    }
+
+    fn request_for(&mut self, number: i32, path: &str) {
+        let mut body = Vec::new();
+        body.text(path);
+        if matches!(number, op::GET_DATA | op::GET_CHILDREN) {
+            body.flag(false);
+        }
+        self.request(number, &body);
+    }
+
+    /// The next answer, or `None` if the node does not exist.
+    async fn answer_for(&mut self, path: &str) -> Result<Option<Vec<u8>>, SourceError> {
+        match self.answer().await? {
+            (0, body) => Ok(Some(body)),
+            (NO_NODE, _) => Ok(None),
+            (NO_AUTH, _) => Err(SourceError::Unreadable(path.into())),
+            (code @ (SESSION_EXPIRED | THROTTLED), _) => {
+                Err(SourceError::Lost(format!("it answers with error {code}")))
+            }
+            (code, _) => Err(SourceError::Refused { path: path.into(), code }),
         }
     }
-    source.ask(op::CLOSE, &[]).await?;
-    Ok((tree, source.zxid))
-}
 
-fn malformed() -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, "it does not speak ZooKeeper's protocol")
-}
-
-/// A node from the answers to the requests for its ACL and for its data.
-fn node(acl: &[u8], data: &[u8]) -> Result<Node, Malformed> {
-    let mut acl = Reader(acl).acl()?;
-    if matches!(&acl[..], [all] if all.perms == perms::ALL && &*all.scheme == "world") {
-        acl.clear();
+    /// The code and the body of the next answer. Events before it are noted.
+    async fn answer(&mut self) -> Result<(i32, Vec<u8>), SourceError> {
+        loop {
+            let silent = |_| SourceError::Lost(format!("no answer for {} s", ANSWER_TIMEOUT.as_secs()));
+            let frame = timeout(ANSWER_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
+            let r = &mut Reader(&frame);
+            let (xid, zxid, code) = (r.int()?, r.long()?, r.int()?);
+            if xid != EVENT {
+                self.zxid = self.zxid.max(zxid.max(0) as u64);
+                return Ok((code, r.0.to_vec()));
+            }
+            let (kind, _state, path) = (r.int()?, r.int()?, r.text()?);
+            if self.changed.len() >= CHANGED_MAX {
+                return Err(SourceError::Lost("its nodes change faster than they can be read".to_owned()));
+            }
+            if path.starts_with('/') && !is_own(path) {
+                *self.changed.entry(path.into()).or_default() |= kind != DATA_CHANGED;
+            }
+        }
     }
-    let r = &mut Reader(data);
-    let data = r.bytes()?.map(Into::into);
+
+    /// Sends the waiting requests, and reads one frame.
+    async fn frame(&mut self, max: usize) -> Result<Vec<u8>, SourceError> {
+        if !self.out.is_empty() {
+            self.stream.write_all(&take(&mut self.out)).await?;
+        }
+        let len = usize::try_from(self.stream.read_i32().await?).ok().filter(|len| *len <= max);
+        let mut frame = vec![0; len.ok_or(Malformed)?];
+        self.stream.read_exact(&mut frame).await?;
+        Ok(frame)
+    }
+}
+
+/// Precedes each part of a `multiRead`, and ends it.
+fn part_header(body: &mut Vec<u8>, number: i32, is_end: bool) {
+    body.int(number);
+    body.flag(is_end);
+    body.int(-1);
+}
+
+/// Reads the header of one answer within a `multiRead`, and its code if it failed.
+fn is_part_found(r: &mut Reader<'_>) -> Result<bool, Malformed> {
+    let (number, _is_end, _code) = (r.int()?, r.flag()?, r.int()?);
+    if number == op::GET_DATA { Ok(true) } else { r.int().map(|_| false) }
+}
+
+/// Reads a stat. The node has no data and no ACL yet.
+fn node_of(r: &mut Reader<'_>) -> Result<Node, Malformed> {
     let (created, changed) = (Revision(r.long()? as u64), Revision(r.long()? as u64));
     let (created_at, changed_at) = (WallTime(r.long()? as u64), WallTime(r.long()? as u64));
     let (version, children_version, acl_version) = (r.int()?, r.int()?, r.int()?);
@@ -123,41 +645,88 @@ fn node(acl: &[u8], data: &[u8]) -> Result<Node, Malformed> {
         changed_at,
         version,
         acl_version,
-        // That version counts each creation and each deletion.
-        creations: ((i64::from(children_version) + i64::from(children)) / 2) as i32,
+        // That version counts each creation and each deletion, so it turns negative at 2^30.
+        creations: (children_version.wrapping_add(children) as u32 / 2) as i32,
         children: children as u32,
         owner,
         until: LogTime(0),
         touched: Touched::Created,
-        acl,
-        data,
+        acl: Vec::new(),
+        data: None,
     })
 }
 
-impl Source {
-    async fn send(&mut self, body: &[u8]) -> io::Result<()> {
-        self.stream.write_all(&[&(body.len() as i32).to_be_bytes(), body].concat()).await
+/// A session id begins with the id of its server, so it can resemble the owner of a container or
+/// of a TTL node, which some servers show.
+fn is_ephemeral(node: &Node) -> bool {
+    node.owner != 0 && node.owner != 1 << 63 && node.owner >> 40 != 0xff_0000
+}
+
+/// ZooKeeper replaces password hashes by `x` for clients without the ADMIN permission. A copy of
+/// such an ACL would lock its users out.
+fn is_hidden(acl: &[AclEntry]) -> bool {
+    let is_public = acl.iter().any(|it| &*it.scheme == "world" && it.perms & perms::ADMIN != 0);
+    let mut digests = acl.iter().filter(|it| &*it.scheme == "digest").peekable();
+    !is_public && digests.peek().is_some() && digests.all(|it| it.id.ends_with(":x"))
+}
+
+/// Describes a node below `/zookeeper` if a client made it, and if it concerns the copy of `root`.
+fn left_out(path: &str, root: &str) -> Option<String> {
+    if is_within(path, QUOTAS) {
+        let limited = path[QUOTAS.len()..].strip_suffix("/zookeeper_limits")?;
+        return is_within(limited, root).then(|| format!("the quota of {limited}"));
+    }
+    (root == "/" && path != OWN && path != "/zookeeper/config").then(|| format!("the node {path}"))
+}
+
+fn is_own(path: &str) -> bool {
+    is_within(path, OWN)
+}
+
+/// Whether `path` is `root`, or below it.
+fn is_within(path: &str, root: &str) -> bool {
+    root == "/" || path.strip_prefix(root).is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+}
+
+fn parent_of(path: &str) -> Option<&str> {
+    let (parent, name) = path.rsplit_once('/')?;
+    (!name.is_empty()).then_some(if parent.is_empty() { "/" } else { parent })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn blank() -> Node {
+        node_of(&mut Reader(&[0; STAT_BYTES])).unwrap()
     }
 
-    async fn ask(&mut self, number: i32, body: &[u8]) -> io::Result<()> {
-        self.send(&[&answer(1), &answer(number), body].concat()).await
+    #[test]
+    fn an_address_has_hosts_and_may_have_a_chroot() {
+        let address: Address = "a, b:1,[::1],[::1]:2/x/y".parse().unwrap();
+        assert_eq!(address.hosts, ["a:2181", "b:1", "[::1]:2181", "[::1]:2"]);
+        assert_eq!(&*address.root, "/x/y");
+        for wrong in ["", "/x", "a,", ":1", "a:b", "a:70000", "http://a:1", "a/x/", "a//", "a/..", "a/zookeeper"] {
+            assert!(wrong.parse::<Address>().is_err(), "{wrong}");
+        }
     }
 
-    async fn frame(&mut self) -> io::Result<Vec<u8>> {
-        let len = timeout(PATIENCE, self.stream.read_i32()).await??;
-        let len = usize::try_from(len).map_err(|_| malformed())?;
-        let mut frame = Vec::new();
-        (&mut self.stream).take(len as u64).read_to_end(&mut frame).await?;
-        if frame.len() == len { Ok(frame) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
+    #[test]
+    fn a_counter_survives_when_the_version_of_the_children_has_wrapped() {
+        for creations in [3, (1 << 30) + 5, i32::MAX] {
+            let (node, mut stat) = (Node { creations, children: 3, ..blank() }, Vec::new());
+            stat.stat(&node);
+            assert_eq!(node_of(&mut Reader(&stat)), Ok(node));
+        }
     }
 
-    /// The code of an answer, and what follows it.
-    async fn answer(&mut self) -> io::Result<(i32, Vec<u8>)> {
-        let frame = self.frame().await?;
-        let r = &mut Reader(&frame);
-        let head = (|| Ok((r.int()?, r.long()?, r.int()?)))();
-        let (_xid, zxid, code) = head.map_err(|Malformed| malformed())?;
-        self.zxid = self.zxid.max(zxid as u64);
-        Ok((code, r.0.to_vec()))
+    #[test]
+    fn sessions_of_servers_with_high_ids_own_ephemeral_nodes() {
+        for owner in [0x0100_0012_3456_0001, 0x8000_0012_3456_0001, 0xff00_0112_3456_0001] {
+            assert!(is_ephemeral(&Node { owner, ..blank() }), "{owner:x}");
+        }
+        for owner in [0, 1 << 63, 0xff00_0000_0000_1000] {
+            assert!(!is_ephemeral(&Node { owner, ..blank() }), "{owner:x}");
+        }
     }
 }
