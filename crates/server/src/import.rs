@@ -16,14 +16,15 @@ use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
+// Clients wait for these sums at the switch, and `sha2` is slower without SHA instructions.
+use ring::digest::{Context, SHA256};
 use tenure_bolt::Reader;
 use tenure_bolt::etcd::{self, Moment};
 use tenure_machine::{
-    Access, AccessMode, Import, Index, Key, Kind, Machine, MemberId, Meta, NamespaceId, Node, Position, Range, Record,
-    Revision, Right, Role, SessionId, Space, Span, Term, User, Verb,
+    Access, AccessMode, Import, Index, Key, Kind, Loader, Machine, MemberId, Meta, NamespaceId, Node, Position, Range,
+    Record, Revision, Right, Role, SessionId, Space, Span, Term, User, Verb,
 };
-use tenure_replica::{BackupError, Restore, found};
+use tenure_replica::{BackupError, Restore, found, read_blocks};
 use tenure_wire::etcd::authpb;
 use tenure_wire::etcd::mvccpb::{Event, KeyValue, event::EventType};
 
@@ -68,23 +69,28 @@ impl std::fmt::Display for Sum {
 }
 
 /// Computes a [`Sum`] of keys, which must be added in order.
-#[derive(Default)]
-pub struct Summing(u64, Sha256);
+pub struct Summing(u64, Context);
+
+impl Default for Summing {
+    fn default() -> Self {
+        Self(0, Context::new(&SHA256))
+    }
+}
 
 impl Summing {
     pub fn add(&mut self, key: &KeyValue) {
         self.0 += 1;
-        self.1.update(key.encode_length_delimited_to_vec());
+        self.1.update(&key.encode_length_delimited_to_vec());
     }
 
     fn add_node(&mut self, path: &str, node: &Node) {
         self.0 += 1;
-        self.1.update(path);
-        self.1.update(node.to_bytes());
+        self.1.update(path.as_bytes());
+        self.1.update(&node.to_bytes());
     }
 
     pub fn done(self) -> Sum {
-        Sum { keys: self.0, sha256: self.1.finalize().into() }
+        Sum { keys: self.0, sha256: self.1.finish().as_ref().try_into().expect("a SHA-256 has 32 bytes") }
     }
 }
 
@@ -189,7 +195,7 @@ fn role_of(role: &authpb::Role) -> Role {
 
 fn is_hash_right(file: &mut File, length: u64) -> io::Result<bool> {
     file.seek(SeekFrom::Start(0))?;
-    let mut sum = Sha256::new();
+    let mut sum = Context::new(&SHA256);
     let mut piece = vec![0; 1 << 20];
     let mut left = length;
     while left > 0 {
@@ -200,7 +206,7 @@ fn is_hash_right(file: &mut File, length: u64) -> io::Result<bool> {
     }
     let mut hash = [0; HASH_BYTES as usize];
     file.read_exact(&mut hash)?;
-    Ok(hash == sum.finalize()[..])
+    Ok(hash == sum.finish().as_ref())
 }
 
 impl Imported {
@@ -354,13 +360,19 @@ impl Imported {
         folder.keep_private();
         // Free the state first, so that it is not in memory twice.
         drop(machine);
-        let file = data_dir.join(format!("snapshot-{index:016x}"));
-        let written = sum_of(&backup::read(&file).map_err(RestoreError::Backup)?.machine);
+        let written = sum_of(&load(&mut folder, &format!("snapshot-{index:016x}")).map_err(RestoreError::Backup)?);
         if written != read {
             return Err(ImportError::Differs { folder: data_dir.to_owned(), read, written });
         }
         Ok(Founded { member, cluster, issuer, sum: written })
     }
+}
+
+/// Reads a snapshot back. Unlike [`backup::read`], this spends no time on a hash of the file.
+fn load(folder: &mut FsDisk, file: &str) -> Result<Machine, BackupError> {
+    let mut loader = Loader::new();
+    read_blocks(folder, file, |_, block| loader.push(block).map_err(|error| error.to_string()))?;
+    loader.finish().map_err(|error| BackupError::Damaged { file: file.to_owned(), offset: 0, why: error.to_string() })
 }
 
 fn sum_of(machine: &Machine) -> Sum {
