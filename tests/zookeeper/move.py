@@ -339,7 +339,7 @@ def the_copy_follows_writers_and_a_lost_connection(address):
         late = Wire().text("/empty").acl(ONLY_ANN).int(-1)
         seen = proxy.once(MULTI_READ, "/secret", lambda: client.call(SET_ACL, late))
         move.interrupt()
-        move.ends(0, "the copy equals the ZooKeeper", "3 ephemeral nodes", "the quota of /live", "no `sasl` logins")
+        move.ends(0, "the copy equals the ZooKeeper", "ephemeral nodes (3)", "the quota of /live", "no `sasl` logins")
         assert seen.is_set() and "still written to" not in move.text, move.text
         wide = [line for line in move.text.splitlines() if len(line) > 80 and "127.0.0.1" not in line]
         assert all(move.folder in line for line in wide), wide
@@ -423,7 +423,7 @@ def wrong_arguments_get_a_clear_error(address):
     in_background(lambda: (callers.append(web.accept()[0]), callers[0].sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")))
     for source, named, code, words in [
         (f"127.0.0.1:{closed}", {}, 69, "connection refused"),
-        (f"127.0.0.1:{web.getsockname()[1]}", {}, 69, "does not speak ZooKeeper's protocol"),
+        (f"127.0.0.1:{web.getsockname()[1]}", {}, 69, "it speaks another protocol"),
         (f"http://{address}", {}, 64, "is not the address of a ZooKeeper"),
         (f"{address}/missing", {}, 19, "has no node /missing"),
         (address, {"login": "ann"}, 64, "USER:PASSWORD"),

@@ -638,7 +638,7 @@ async fn follow_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
 
 /// Compares all nodes until no client has written during a comparison.
 async fn switch_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
-    let (began, first) = (Instant::now(), mirror.zxid());
+    let began = Instant::now();
     let (mut comparisons, mut losses) = (0, 0);
     while began.elapsed() < QUIET_MAX || comparisons < COMPARISONS_MIN {
         let tree = async {
@@ -666,7 +666,7 @@ async fn switch_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
             }
         }
     }
-    let why = format!("the ZooKeeper is still written to: its zxid rose from {first:#x} to {:#x}", mirror.zxid());
+    let why = format!("the ZooKeeper is still written to: {comparisons} comparisons found changes");
     Err(Failure::new(exit::CONFLICT, why).hint("nothing was written. Stop its clients before the copy ends"))
 }
 
@@ -692,7 +692,7 @@ async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeep
         err!("{path}");
     }
     for (scheme, entries) in &unknown_schemes {
-        err!("warning: Tenure has no `{scheme}` logins, so {entries} ACL entries match no client");
+        err!("warning: Tenure has no `{scheme}` logins; such ACL entries ({entries}) match no client");
     }
     let sha256 = hex(&made.sum.sha256);
     let document = json!({
@@ -708,7 +708,7 @@ async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeep
         out!("the copy equals the ZooKeeper, and the folder was read back and verified:");
         out!("sha256 {sha256}");
         if ephemeral > 0 {
-            out!("not copied: {ephemeral} ephemeral nodes; their clients create them again");
+            out!("not copied: ephemeral nodes ({ephemeral}); their clients create them again");
         }
         for what in &left_out {
             out!("not copied: {what}");
@@ -728,6 +728,7 @@ fn unreadable(error: SourceError) -> Failure {
             .hint("add --login for a user with READ and ADMIN there, or for the super user"),
         SourceError::Login => Failure::new(exit::DENIED, why),
         SourceError::NoRoot(_) => Failure::new(exit::NOT_FOUND, why),
-        SourceError::Malformed | SourceError::Refused { .. } => Failure::new(exit::FAILURE, why),
+        SourceError::Malformed => Failure::new(exit::FAILURE, "the ZooKeeper sent an invalid answer"),
+        SourceError::Refused { .. } => Failure::new(exit::FAILURE, why),
     }
 }

@@ -63,7 +63,7 @@ pub enum SourceError {
     /// [`Mirror::reconnect`] may help.
     #[error("{0}")]
     Lost(String),
-    #[error("the server does not speak ZooKeeper's protocol")]
+    #[error("it speaks another protocol")]
     Malformed,
     #[error("the ZooKeeper refuses the login")]
     Login,
