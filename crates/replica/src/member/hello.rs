@@ -295,7 +295,7 @@ impl<D: Disk> Member<D> {
         self.is_listed(id) || self.links.connected.iter().any(|(by, link)| names(link) && self.is_listed(*by))
     }
 
-    fn is_listed(&self, id: MemberId) -> bool {
+    pub(super) fn is_listed(&self, id: MemberId) -> bool {
         let joined = self.config.join.iter().flat_map(|join| &join.peers);
         // The flags name the founders of a cluster. Later they have no effect.
         let founders = self.config.peers.iter().filter(|_| self.machine.cluster() == 0);

@@ -57,7 +57,9 @@ impl<D: Disk> Member<D> {
             addresses.iter().for_each(|address| add(*id, name, address));
         }
         let joined = self.config.join.iter().flat_map(|j| &j.peers);
-        self.config.peers.iter().chain(joined).for_each(|(id, name, address)| add(*id, name, address));
+        // The flags of a restored or imported member may name founders that its cluster never had.
+        let founders = self.config.peers.iter().filter(|(id, ..)| self.is_listed(*id));
+        founders.chain(joined).for_each(|(id, name, address)| add(*id, name, address));
         // A member that is to be removed stays connected until the configuration no longer contains
         // it, so that it receives the change.
         let is_gone = |id: MemberId| self.is_removed(id) && !self.raft.is_configured(id);
