@@ -103,6 +103,7 @@ pub struct Config {
     pub front: FrontConfig,
     /// `None` for `tenure serve`.
     pub as_etcd: Option<AsEtcd>,
+    pub as_zookeeper: Option<AsZooKeeper>,
 }
 
 impl Default for Config {
@@ -155,6 +156,7 @@ impl Default for Config {
             clock: clock::unix_ms,
             front: FrontConfig::default(),
             as_etcd: None,
+            as_zookeeper: None,
         }
     }
 }
@@ -311,6 +313,14 @@ pub struct AsEtcd {
     pub compaction: Option<Compaction>,
 }
 
+/// What ZooKeeper's configuration file decides instead of [`Config::insecure`]: who may use the
+/// port for its clients, and that members without certificates or a secret speak plain text.
+#[derive(Clone, Copy, Debug)]
+pub struct AsZooKeeper {
+    /// That port accepts plain text from every machine. Otherwise it accepts none.
+    pub plain_clients: bool,
+}
+
 /// How `--auto-compaction-mode` counts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Compaction {
@@ -327,6 +337,11 @@ pub(crate) fn takes_plain_text(config: &Config, address: SocketAddr) -> bool {
     address.ip().is_loopback() || (config.insecure && is_asked_for)
 }
 
+/// The same for the port of ZooKeeper's clients, at this address.
+pub(crate) fn zookeeper_takes_plain_text(config: &Config, address: SocketAddr) -> bool {
+    config.as_zookeeper.map_or_else(|| takes_plain_text(config, address), |file| file.plain_clients)
+}
+
 pub(crate) fn takes_only_tls(config: &Config, address: SocketAddr) -> bool {
     let is_ended = config.data_dir.join(TLS_ONLY_FILE).exists();
     config.client_tls.is_some() && (is_ended || !takes_plain_text(config, address))
@@ -339,10 +354,10 @@ pub(crate) fn needs_users(config: &Config, address: SocketAddr) -> bool {
     !(takes_plain_text(config, address) || needs_certificate || config.as_etcd.is_some())
 }
 
-/// The TLS settings of the client port, completed with what follows from others.
-pub(crate) fn client_tls(config: &Config, address: SocketAddr) -> Option<TlsSettings> {
+/// The TLS settings of a port for clients, completed with what follows from others.
+pub(crate) fn client_tls(config: &Config, plain_text: bool) -> Option<TlsSettings> {
     let mut settings = config.client_tls.clone()?;
-    settings.plain_text = takes_plain_text(config, address);
+    settings.plain_text = plain_text;
     settings.tls_only = config.data_dir.join(TLS_ONLY_FILE);
     settings.own_crl = config.data_dir.join(REVOKED_FILE);
     Some(settings)

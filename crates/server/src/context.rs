@@ -133,6 +133,9 @@ pub(crate) fn settings(
     let peer_listen = reach::resolve(&config.peer_listen).ok();
     let own_ports = [address.port(), peer_listen.map_or(0, |address| address.port())];
     let election_ms = config.election_timeout.as_millis() as u64;
+    // That port may face other machines even if the other one does not.
+    let zookeeper = config.zookeeper.as_deref().filter(|_| config.as_zookeeper.is_none());
+    let zookeeper = zookeeper.and_then(|address| reach::resolve(address).ok());
     Settings {
         name: config.name.clone(),
         label: config.label.clone(),
@@ -155,7 +158,7 @@ pub(crate) fn settings(
         started: std::time::Instant::now(),
         applying,
         logins,
-        needs_users: needs_users(config, address),
+        needs_users: zookeeper.into_iter().chain([address]).any(|address| needs_users(config, address)),
         strict_reconfig: config.as_etcd.as_ref().is_some_and(|etcd| etcd.strict_reconfig),
         audit,
         rates: Rates::default(),

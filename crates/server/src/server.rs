@@ -20,7 +20,9 @@ use crate::audit::Audit;
 use crate::call::Router;
 use crate::certs;
 use crate::clock;
-use crate::config::{Config, FrontConfig, MESSAGE_OVERHEAD_BYTES, client_tls};
+use crate::config::{
+    Config, FrontConfig, MESSAGE_OVERHEAD_BYTES, client_tls, takes_plain_text, zookeeper_takes_plain_text,
+};
 use crate::context::{Context, Settings, propose_limits, settings};
 use crate::core::applying::Applying;
 use crate::core::disk_fs::FsDisk;
@@ -108,7 +110,8 @@ impl Server {
         if let Settled::Tls(tls) = &trust {
             settings.peer_tls.get_or_init(|| tls.clone());
         }
-        let tls = door_tls(&config, address, &own_peer, &settings, matches!(trust, Settled::Join(_)))?;
+        let is_joining = matches!(trust, Settled::Join(_));
+        let tls = door_tls(&config, address, takes_plain_text(&config, address), &own_peer, &settings, is_joining)?;
         let driver = Driver::start(member, disk, config.clock, door, ready).map_err(StartError::Thread)?;
         let driver = Arc::new(driver);
         let context =
@@ -147,7 +150,6 @@ impl Server {
         tasks.push(tokio::spawn(majority::watch_leader(own.clone())));
         tasks.push(tokio::spawn(certs::ends::watch(certificates_of_operator(&config))));
         let zookeeper = zookeeper_listener(&config)?;
-        let zookeeper_tls = tls.clone();
         let front = front(&config, &own_peer, tls, &context, audit.as_ref())?;
         let pages = front.pages();
         let clients = std::iter::once(listener).chain(more).map(|listener| (front.clone(), listener));
@@ -160,6 +162,9 @@ impl Server {
             serving.push(async move { front.serve(listener, stopped).await }.boxed());
         }
         if let Some((address, listener)) = zookeeper {
+            // Its own address decides whether this port accepts plain text.
+            let plain_text = zookeeper_takes_plain_text(&config, address);
+            let zookeeper_tls = door_tls(&config, address, plain_text, &own_peer, &context.settings, is_joining)?;
             let protocol = Arc::new(ZooKeeper::new(pages.port(zookeeper_tls), address, context.clone(), &config));
             tasks.push(tokio::spawn(protocol.clone().keep_balance()));
             serving.push(async move { front::serve(&protocol, listener, stopped).await }.boxed());
@@ -246,15 +251,16 @@ fn log_start(config: &Config, status: &Status, is_new: bool) {
     tracing::info!("Tenure {version}, member {}, data folder {}, {state}", config.name, folder.display());
 }
 
-/// TLS of the client port, if it is configured.
+/// TLS of a port for clients, if it is configured.
 fn door_tls(
     config: &Config,
     address: SocketAddr,
+    plain_text: bool,
     own_peer: &str,
     settings: &Arc<Settings>,
     is_joining: bool,
 ) -> Result<Option<Arc<DoorTls>>, StartError> {
-    let Some(tls) = client_tls(config, address) else { return Ok(None) };
+    let Some(tls) = client_tls(config, plain_text) else { return Ok(None) };
     let (hosts, settings) = (reach::names_of_door(config, address, own_peer), settings.clone());
     let secrets = Box::new(move || settings.peer_tls.get()?.secrets());
     DoorTls::new(tls, hosts, secrets, is_joining).map(Some).map_err(StartError::ClientTls)
@@ -288,7 +294,9 @@ fn front(
 fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
     let Some(address) = &config.zookeeper else { return Ok(None) };
     let address = reach::resolve(address)?;
-    check_clients(config, address)?;
+    if !zookeeper_takes_plain_text(config, address) {
+        check_clients(config, address)?;
+    }
     let listener = reach::listen(address, "--zookeeper")?;
     let address = listener.local_addr().unwrap_or(address);
     tracing::info!("clients of ZooKeeper connect to {address}");

@@ -184,7 +184,7 @@ pub(crate) fn static_members(config: &Config) -> Result<Vec<(MemberId, String, S
 /// `is_secure`: members speak TLS.
 pub(crate) fn peer_listen_address(config: &Config, is_secure: bool) -> Result<SocketAddr, StartError> {
     let address = reach::resolve(&config.peer_listen)?;
-    if !address.ip().is_loopback() && !is_secure && !config.insecure {
+    if !address.ip().is_loopback() && !is_secure && !config.insecure && config.as_zookeeper.is_none() {
         return Err(StartError::PeerNotLoopback { address });
     }
     Ok(address)
