@@ -398,7 +398,6 @@ const role = {
                 says: "All users lose this role.",
                 call: "roles:delete",
                 message: () => ({ name }),
-                shell: command("role delete", [], [name]),
               }),
             ),
           ],

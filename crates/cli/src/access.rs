@@ -139,7 +139,8 @@ pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
   tenure role grant billing write locks --prefix billing/
   tenure role grant app read,write keys --name config/app -n team-a
   tenure role grant ops manage members
-  tenure user grant alice billing")]
+  tenure user grant alice billing
+  tenure call roles:delete '{\"name\": \"billing\"}'")]
 pub(crate) struct RoleArgs {
     #[command(subcommand)]
     command: RoleCommand,
@@ -154,9 +155,6 @@ enum RoleCommand {
     /// List the roles
     #[command(visible_alias = "ls")]
     List(ListArgs),
-    /// Delete a role; every user loses it
-    #[command(visible_aliases = ["del", "rm"])]
-    Delete { name: String },
     /// Add a permission to a role
     Grant {
         name: String,
@@ -232,11 +230,6 @@ pub(crate) async fn role(common: &Common, args: RoleArgs) -> Done {
             list!(client, RoleListRequest { prefix: prefix } => roles, limit, "NAME, PERMISSIONS", |it| {
                 row![it.name, it.permissions.len()]
             })
-        }
-        RoleCommand::Delete { name } => {
-            let gone =
-                optional(client.change(v1::RoleDeleteRequest { name: name.clone(), request: None }).await)?.is_some();
-            show::<v1::RoleDeleteReply>(name, || deleted(gone))
         }
         RoleCommand::Grant { name, right } => {
             // This fails with a good error if the role does not exist.

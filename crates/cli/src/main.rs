@@ -77,7 +77,7 @@ enum Command {
     #[command(subcommand, after_help = queue::EXAMPLES)]
     Queue(queue::QueueCommand),
     /// Add jobs at certain times
-    #[command(subcommand)]
+    #[command(subcommand, after_help = "To delete one: tenure call schedules:delete '{\"name\": \"nightly\"}'")]
     Schedule(queue::ScheduleCommand),
     /// Hold units of a limited pool, such as seats
     Reserve(reserve::ReserveArgs),

@@ -26,7 +26,7 @@ use tokio::time::Instant;
 
 use crate::answers::{ListArgs, shortened, show, show_fields, span, span_ms};
 use crate::common::{
-    Build as _, Common, Done, Failure, deleted, duration, duration_ms, either, exit, locked, myself, pair, payload,
+    Build as _, Common, Done, Failure, duration, duration_ms, either, exit, locked, myself, pair, payload,
 };
 use crate::supervise::{self, Signals, Standing};
 use crate::zero::ZeroIsAValue;
@@ -327,9 +327,6 @@ pub(crate) enum ScheduleCommand {
     /// List schedules
     #[command(visible_alias = "ls")]
     List(ListArgs),
-    /// Delete a schedule; its jobs stay
-    #[command(visible_aliases = ["del", "rm"])]
-    Delete { name: String },
 }
 
 #[derive(Debug, Args)]
@@ -378,11 +375,6 @@ pub(crate) async fn schedule(common: &Common, command: ScheduleCommand) -> Done 
         ScheduleCommand::List(args) => {
             let headings = "NAME, CALENDAR, QUEUE, STATE, LAST, NEXT";
             list!(client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit, headings, row)
-        }
-        ScheduleCommand::Delete { name } => {
-            let request = v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() };
-            let was_there = client.change(request).await?.deleted;
-            show::<v1::ScheduleDeleteReply>(name, || deleted(was_there))
         }
     }
 }

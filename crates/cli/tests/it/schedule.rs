@@ -44,8 +44,9 @@ fn schedules_from_a_shell() {
     assert_eq!(tenure(at, &["schedule", "put", "n", "@daily", "q", "--no-overlap", "--key", "k"]).code, 64);
     let missing = tenure(at, &["call", "schedules:get", r#"{"name":"none"}"#]);
     assert_eq!((missing.code, missing.err.as_str()), (19, "error: schedule `none` does not exist\n"));
-    assert_eq!(ok(at, &["schedule", "delete", "nightly"]), "deleted\n");
-    assert_eq!(ok(at, &["schedule", "delete", "nightly"]), "there was none\n");
+    for was_there in [true, false] {
+        assert_eq!(json(at, &["call", "schedules:delete", r#"{"name":"nightly"}"#])["deleted"], was_there);
+    }
 }
 
 #[test]
