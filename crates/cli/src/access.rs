@@ -18,8 +18,19 @@ use crate::connection::{AsMember, check_name, login_again, new_password, visible
 const ROOT: &str = "root";
 
 /// The kinds of things with names. The argument `all` means all of these.
-const KINDS: [&str; 10] =
-    ["keys", "locks", "counters", "pools", "idempotency", "queues", "schedules", "configs", "services", "sessions"];
+const KINDS: [&str; 11] = [
+    "keys",
+    "locks",
+    "counters",
+    "pools",
+    "idempotency",
+    "queues",
+    "schedules",
+    "configs",
+    "services",
+    "sessions",
+    "nodes",
+];
 /// Kinds that belong to the whole cluster.
 const OF_CLUSTER: [&str; 3] = ["members", "backups", "history"];
 

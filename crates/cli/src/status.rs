@@ -127,6 +127,8 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let rows = members.iter().map(|member| row(member, answer_of(member), all));
     // No wider than 80 columns. The rest is in `-o json`.
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
+    let ports = members.iter().filter_map(|member| Some((&member.name, answer_of(member)?.zookeeper.as_ref()?)));
+    print_zookeeper(&ports.collect::<Vec<_>>());
     for probe in all.iter().filter(|probe| probe.answer.is_err() && !members.iter().any(|m| m.name == probe.name)) {
         out!("{}: no answer ({})", probe.endpoint, probe.answer.as_ref().err().map_or("", String::as_str));
     }
@@ -143,6 +145,19 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     if let Some(cure) = cure(view, &down) {
         err!("hint: {cure}");
     }
+}
+
+/// A row for each member that has answered, if ZooKeeper's protocol is in use.
+fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
+    if members.is_empty() {
+        return;
+    }
+    out!();
+    let rows = members.iter().map(|(name, it)| {
+        let address = if it.address.is_empty() { "no port" } else { &it.address };
+        row![name, address, it.connections, it.watches, it.nodes]
+    });
+    print_table("NAME, ZOOKEEPER, CONNECTIONS, WATCHES, NODES", rows);
 }
 
 /// The voters that do not serve, sorted by name. `answers` returns whether a member has answered

@@ -375,6 +375,7 @@ fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionThing> {
     let (kind, name, token) = match object {
         Object::Instance(instance) => (ThingKind::Instance, slashed(key), instance.token),
         Object::Hold(hold) => (ThingKind::Reservation, hold_path(key), hold.token),
+        Object::Node(node) => (ThingKind::Node, key.name().to_vec(), node.created),
         _ => return None,
     };
     Some(SessionThing { kind, key: key.native_key(), name, token })

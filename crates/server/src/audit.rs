@@ -75,8 +75,8 @@ const PIPELINE: &str = "/tenure.v1.Pipeline/Stream";
 const DEPTH: usize = 64;
 
 /// The fields that are logged, in all messages. No other field is ever read.
-const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease name name_bytes names namespace peer \
-    pool prefix queue queues range_end reason role roles scope service session user";
+const NAMES: &str = "ID end end_bytes id ids instance key key_bytes kind lease name name_bytes names namespace path \
+    peer pool prefix queue queues range_end reason role roles scope service session user";
 /// Calls that only read or keep something alive, by the last part of their path. Calls of native
 /// primitives are known by their kind.
 const READS: &str = "AuthStatus Get Hash HashKV Heartbeat KeepAlive Leader LeaseKeepAlive LeaseLeases LeaseTimeToLive \
@@ -599,6 +599,8 @@ impl Names {
                     let content = length_delimited(&mut message)?;
                     match inside.full_name() {
                         "tenure.v1.RequestMeta" => self.request = request_id(content),
+                        // Its path is part of a URL, which may contain a secret.
+                        "tenure.v1.HttpProbe" => {}
                         _ => self.collect(&inside, content, depth - 1)?,
                     }
                 }

@@ -27,6 +27,7 @@ mod limits;
 mod lock;
 mod members;
 mod migrate;
+mod nodes;
 mod once;
 mod peer_port;
 mod queue;

@@ -101,6 +101,7 @@ macro_rules! list_of_changes {
                 NamespaceCreate(NamespaceCreateRequest) = 151: root;
                 NamespaceConfigure(NamespaceConfigureRequest) = 152: root;
                 NamespaceDelete(NamespaceDeleteRequest) = 153: root;
+                NodeDelete(NodeDeleteRequest) = 160: itself;
             }
         }
     };
@@ -131,6 +132,9 @@ macro_rules! list_of_reads {
             ConfigList(ConfigListRequest): list;
             LockGet(LockGetRequest): read Locks name;
             LockList(LockListRequest): list;
+            // These check the right for the path once they have completed it.
+            NodeGet(NodeGetRequest): user;
+            NodeList(NodeListRequest): user;
             AccessStatus(AccessStatusRequest): anyone;
             UserGet(UserGetRequest): itself;
             UserList(UserListRequest): root;

@@ -13,6 +13,7 @@ pub(crate) mod idempotency;
 pub(crate) mod keys;
 pub(crate) mod lifecycle;
 pub(crate) mod locks;
+pub(crate) mod nodes;
 pub(crate) mod pages;
 pub(crate) mod queues;
 pub(crate) mod reads;

@@ -25,7 +25,7 @@ use crate::types::*;
 /// A container goes this long after its last child.
 const CONTAINER_MS: u64 = 60_000;
 /// The nodes that always exist, with the number of their children.
-const FIXED: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
+pub(crate) const FIXED: [(&str, u32); 4] = [("/", 1), ("/zookeeper", 2), (CONFIG, 0), (QUOTAS, 0)];
 /// Curator switches to the addresses in this node, so it stays empty.
 const CONFIG: &str = "/zookeeper/config";
 /// ZooKeeper's tools put quotas below this node.
@@ -292,7 +292,7 @@ pub(crate) fn parent_of(path: &str) -> Result<&str, NodeError> {
 }
 
 /// Refuses what is not the path of a node.
-fn check_path(path: &str) -> Result<(), NodeError> {
+pub(crate) fn check_path(path: &str) -> Result<(), NodeError> {
     let is_name = |name: &str| !matches!(name, "" | "." | "..");
     let is_allowed = |letter: char| !matches!(letter, '\0'..='\u{1f}' | '\u{7f}'..='\u{9f}' | '\u{e000}'..='\u{f8ff}' | '\u{fff0}'..='\u{ffff}');
     let names = path.strip_prefix('/').ok_or(NodeError::BadArguments)?;

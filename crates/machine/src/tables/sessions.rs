@@ -72,6 +72,8 @@ pub enum ThingKind {
     Instance,
     LockWait,
     ReservationWait,
+    /// An ephemeral node, named by its path.
+    Node,
 }
 
 /// A live session. Cloning is cheap, because what never changes is shared.

@@ -381,8 +381,8 @@ pub struct UserRevokeReply {
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct Permission {
     /// keys, locks, counters (also sequences), pools, idempotency (by scope), queues,
-    /// schedules, configs, services, sessions; `all` is all of these. members, backups and
-    /// history (compaction) belong to the whole cluster and have no names.
+    /// schedules, configs, services, sessions, nodes (by path); `all` is all of these. members,
+    /// backups and history (compaction) belong to the whole cluster and have no names.
     #[prost(string, tag = "1")]
     pub kind: ::prost::alloc::string::String,
     /// All names with this prefix. Without prefix and name: all names.
@@ -2242,6 +2242,132 @@ pub mod compare {
         Session(u64),
     }
 }
+/// A node of the tree that ZooKeeper's clients share. Its revisions are their zxids.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct Node {
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// Empty in lists.
+    #[prost(string, tag = "2")]
+    pub data: ::prost::alloc::string::String,
+    #[prost(bytes = "bytes", tag = "3")]
+    pub data_bytes: ::prost::bytes::Bytes,
+    /// The size of the data. Absent: the data is null.
+    #[prost(uint64, optional, tag = "4")]
+    pub size: ::core::option::Option<u64>,
+    /// The number of children.
+    #[prost(uint32, tag = "5")]
+    pub children: u32,
+    /// These count the changes of the data and of the ACL.
+    #[prost(int32, tag = "6")]
+    pub version: i32,
+    #[prost(int32, tag = "7")]
+    pub acl_version: i32,
+    /// The number that the next sequential child gets.
+    #[prost(int32, tag = "8")]
+    pub next_sequence: i32,
+    /// The revisions that created it, last changed its data, and last created or deleted a
+    /// child.
+    #[prost(uint64, tag = "9")]
+    pub create_revision: u64,
+    #[prost(uint64, tag = "10")]
+    pub mod_revision: u64,
+    #[prost(uint64, tag = "11")]
+    pub children_revision: u64,
+    /// When it was created and its data last changed, in milliseconds since 1970.
+    #[prost(uint64, tag = "12")]
+    pub created_ms: u64,
+    #[prost(uint64, tag = "13")]
+    pub changed_ms: u64,
+    /// The session that an ephemeral node ends with. Otherwise 0.
+    #[prost(uint64, tag = "16")]
+    pub session: u64,
+    /// It is deleted some time after its last child.
+    #[prost(bool, tag = "17")]
+    pub container: bool,
+    /// It is deleted after this long without a child or a write. 0: it has no TTL.
+    #[prost(uint64, tag = "18")]
+    pub ttl_ms: u64,
+    /// Entries such as `world:anyone:cdrwa`. `x` replaces the hash in a digest.
+    #[prost(string, repeated, tag = "19")]
+    pub acl: ::prost::alloc::vec::Vec<::prost::alloc::string::String>,
+    /// In a list: its ACL does not let the caller read it, so only `path` is set.
+    #[prost(bool, tag = "20")]
+    pub protected: bool,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeGetRequest {
+    /// The first slash may be left out.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// Answer from the state of this member, which may be behind.
+    #[prost(bool, tag = "2")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeGetReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    #[prost(message, optional, tag = "2")]
+    pub node: ::core::option::Option<Node>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeListRequest {
+    /// The parent. Empty: the root.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// 1 to 1,000; absent: 100.
+    #[prost(uint32, optional, tag = "2")]
+    pub limit: ::core::option::Option<u32>,
+    /// `next` of the previous page: list the children after this name.
+    #[prost(string, tag = "3")]
+    pub after: ::prost::alloc::string::String,
+    /// Answer from the state of this member, which may be behind.
+    #[prost(bool, tag = "4")]
+    pub stale: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, ::prost::Message)]
+pub struct NodeListReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// Without their data.
+    #[prost(message, repeated, tag = "2")]
+    pub nodes: ::prost::alloc::vec::Vec<Node>,
+    /// Pass this as `after` to get the next page. Empty: this was the last one.
+    #[prost(string, tag = "3")]
+    pub next: ::prost::alloc::string::String,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeDeleteRequest {
+    /// The whole path, such as `/app/config`.
+    #[prost(string, tag = "1")]
+    pub path: ::prost::alloc::string::String,
+    /// Also delete all nodes below it.
+    #[prost(bool, tag = "2")]
+    pub recursive: bool,
+    /// Delete nodes even if an ACL protects them. This needs the permission to manage them.
+    #[prost(bool, tag = "3")]
+    pub ignore_acl: bool,
+    #[prost(string, tag = "14")]
+    pub namespace: ::prost::alloc::string::String,
+    #[prost(message, optional, tag = "15")]
+    pub request: ::core::option::Option<RequestMeta>,
+}
+#[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct NodeDeleteReply {
+    #[prost(message, optional, tag = "1")]
+    pub header: ::core::option::Option<Header>,
+    /// The number of nodes that this call deleted.
+    #[prost(uint64, tag = "2")]
+    pub deleted: u64,
+    /// The node still exists: call again, with a new request id.
+    #[prost(bool, tag = "3")]
+    pub more: bool,
+}
 method!(GetRequest, "/tenure.v1.Kv/Get", GetReply, namespace);
 reply!(GetReply, "tenure.v1", "GetReply", header);
 method!(PutRequest, "/tenure.v1.Kv/Put", PutReply, namespace);
@@ -2250,6 +2376,12 @@ method!(DeleteRequest, "/tenure.v1.Kv/Delete", DeleteReply, namespace);
 reply!(DeleteReply, "tenure.v1", "DeleteReply", header);
 method!(RangeRequest, "/tenure.v1.Kv/Range", RangeReply, namespace);
 reply!(RangeReply, "tenure.v1", "RangeReply", header);
+method!(NodeGetRequest, "/tenure.v1.Kv/NodeGet", NodeGetReply, namespace);
+reply!(NodeGetReply, "tenure.v1", "NodeGetReply", header);
+method!(NodeListRequest, "/tenure.v1.Kv/NodeList", NodeListReply, namespace);
+reply!(NodeListReply, "tenure.v1", "NodeListReply", header);
+method!(NodeDeleteRequest, "/tenure.v1.Kv/NodeDelete", NodeDeleteReply, namespace);
+reply!(NodeDeleteReply, "tenure.v1", "NodeDeleteReply", header);
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockAcquireRequest {
     /// 1 to 1,024 bytes.
@@ -5217,6 +5349,9 @@ pub mod owned {
         LockWait = 6,
         /// A place in the queue of a pool.
         ReservationWait = 8,
+        /// An ephemeral node of a client of ZooKeeper, named by its path. Its token is the revision
+        /// that created it.
+        Node = 9,
     }
     impl Kind {
         /// String value of the enum field names used in the ProtoBuf definition.
@@ -5231,6 +5366,7 @@ pub mod owned {
                 Self::Instance => "INSTANCE",
                 Self::LockWait => "LOCK_WAIT",
                 Self::ReservationWait => "RESERVATION_WAIT",
+                Self::Node => "NODE",
             }
         }
         /// Creates an enum from field names used in the ProtoBuf definition.
@@ -5242,6 +5378,7 @@ pub mod owned {
                 "INSTANCE" => Some(Self::Instance),
                 "LOCK_WAIT" => Some(Self::LockWait),
                 "RESERVATION_WAIT" => Some(Self::ReservationWait),
+                "NODE" => Some(Self::Node),
                 _ => None,
             }
         }
@@ -5462,6 +5599,24 @@ pub struct StatusGetReply {
     pub syncs: u64,
     #[prost(uint64, tag = "38")]
     pub sync_us: u64,
+    /// Absent unless this member has a port for clients of ZooKeeper, or the cluster has nodes.
+    #[prost(message, optional, tag = "39")]
+    pub zookeeper: ::core::option::Option<ZookeeperStatus>,
+}
+/// The counts are 0 for callers who may not manage members.
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ZookeeperStatus {
+    /// Where this member listens for these clients. Empty: it does not.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    /// Connections with a session at this member, and their watches.
+    #[prost(uint64, tag = "2")]
+    pub connections: u64,
+    #[prost(uint64, tag = "3")]
+    pub watches: u64,
+    /// The nodes of the tree, including the four that always exist.
+    #[prost(uint64, tag = "4")]
+    pub nodes: u64,
 }
 method!(StatusGetRequest, "/tenure.v1.Status/Get", StatusGetReply);
 reply!(StatusGetReply, "tenure.v1", "StatusGetReply");

@@ -296,6 +296,7 @@ fn owned_things(view: &View<'_>, id: SessionId) -> Vec<v1::Owned> {
             ThingKind::Instance => Kind::Instance,
             ThingKind::LockWait => Kind::LockWait,
             ThingKind::ReservationWait => Kind::ReservationWait,
+            ThingKind::Node => Kind::Node,
         };
         owned(kind, &thing.name, thing.token)
     };

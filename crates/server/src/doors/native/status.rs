@@ -77,13 +77,22 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
     let (label, unix_ms) = (context.settings.label.clone(), (context.settings.clock)());
     let uptime_ms = context.settings.started.elapsed().as_millis() as u64;
     let encrypted = members::is_encrypted(&context);
+    let door = &context.settings.zookeeper;
+    let (address, connections) = (door.address.get().copied(), door.connections.get());
+    let watches = if address.is_some() { context.figures().node_watches } else { 0 };
     let look = move |view: &View<'_>| {
         let status = view.member.status();
         let machine = view.machine;
         let memory = machine.memory();
         // The counts cover all namespaces, so not everyone may see them.
-        let counts =
-            if machine.shows_figures(view.asker) { machine.counts() } else { tenure_machine::Counts::default() };
+        let shows_figures = machine.shows_figures(view.asker);
+        let counts = if shows_figures { machine.counts() } else { tenure_machine::Counts::default() };
+        let zookeeper = (address.is_some() || machine.node_count() > 0).then(|| {
+            let figures = if shows_figures { [connections, watches, machine.node_count()] } else { [0; 3] };
+            let [connections, watches, nodes] = figures;
+            let address = address.map(|address| address.to_string()).unwrap_or_default();
+            v1::ZookeeperStatus { address, connections, watches, nodes }
+        });
         v1::StatusGetReply {
             member_id: status.member.0,
             cluster_id: machine.cluster(),
@@ -122,6 +131,7 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
             requests,
             syncs: syncs.counts.iter().sum(),
             sync_us: (syncs.sum * 1e6) as u64,
+            zookeeper,
             name: status.name,
         }
     };
