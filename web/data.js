@@ -1,10 +1,10 @@
-// Data: keys and settings with their earlier versions, counters, sequences and pools.
+// Data: keys and settings with their earlier versions, counters, sequences, pools and nodes.
 
-import { ago, copied, count, exactly, facts, folded, h, left, link, since, size, state, table } from "./dom.js";
+import { ago, copied, count, exactly, facts, folded, h, left, link, since, size, spelled, state, table } from "./dom.js";
 import { diff } from "./diff.js";
 import { filter, listed, pages, to, top } from "./lists.js";
 import { ask, button, calling, command, shell } from "./question.js";
-import { get, list } from "./server.js";
+import { cluster, get, list } from "./server.js";
 import { secret } from "./work.js";
 
 export const title = "Data";
@@ -22,6 +22,7 @@ const PARTS = {
   counters: ["Counters", ({ prefix, after }) => list("counters", { prefix, after, limit: LIMIT })],
   sequences: ["Sequences", ({ prefix, after }) => list("sequences", { prefix, after, limit: LIMIT })],
   pools: ["Pools", ({ prefix, after }) => list("pools", { prefix, after, limit: LIMIT })],
+  nodes: ["Nodes", ({ path, after }) => list("nodes", { path, after, limit: LIMIT })],
 };
 
 export async function load(where) {
@@ -30,11 +31,12 @@ export async function load(where) {
 }
 
 export function draw({ part, reply }, where) {
-  const links = Object.entries(PARTS).map(([name, [title]]) =>
+  const parts = Object.entries(PARTS).filter(([name]) => name !== "nodes" || cluster.status?.zookeeper);
+  const links = parts.map(([name, [title]]) =>
     h("a", { href: `#data?part=${name}`, "aria-current": name === part ? "true" : null }, title),
   );
   return [
-    top(title, filter(where, "Names that begin with")),
+    top(title, part === "nodes" ? filter(where, "Children of", "path") : filter(where, "Names that begin with")),
     h("p", { class: "tabs" }, links),
     TABLES[part](reply, where),
     pages(where, reply.next),
@@ -44,6 +46,10 @@ export function draw({ part, reply }, where) {
 /** A link to a key. Keys that are not text are identified by their bytes in base64. */
 const keyLink = record =>
   record.key === undefined ? link("bytes", record.key_bytes, `base64: ${record.key_bytes}`) : link("key", record.key);
+
+const endsWith = ({ session }) => session !== "0" && link("session", session, `session …${session.slice(-4)}`);
+
+const children = (path, text) => h("a", { href: to({ place: "data", part: "nodes" }, { path }) }, text);
 
 const TABLES = {
   keys: ({ records }, where) =>
@@ -56,11 +62,7 @@ const TABLES = {
         ["Key", keyLink],
         ["Size", record => size(record.size)],
         ["Version", record => count(record.version)],
-        [
-          "Ends with",
-          record => record.session !== "0" && link("session", record.session, `session …${record.session.slice(-4)}`),
-          "less",
-        ],
+        ["Ends with", endsWith, "less"],
       ],
       empty: [h("p", {}, "No key yet. Try:"), shell(command("put", [], ["greeting", "hello"]))],
     }),
@@ -118,6 +120,22 @@ const TABLES = {
       ],
       empty: [h("p", {}, "No pool yet. Try:"), shell(command("reserve create", [], ["concert", "100"]))],
     }),
+  nodes: ({ nodes }, where) => [
+    where.path ? h("p", { class: "tabs" }, children(where.path.replace(/\/?[^/]*$/, ""), "Up")) : null,
+    listed("nodes", where, {
+      id: "nodes",
+      label: "Nodes",
+      rows: nodes,
+      key: node => node.path,
+      columns: [
+        ["Node", node => (node.protected ? spelled(node.path) : link("node", node.path))],
+        ["Children", node => node.children > 0 && children(node.path, count(node.children))],
+        ["Size", node => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
+        ["Ends with", endsWith, "less"],
+      ],
+      empty: "No children.",
+    }),
+  ],
 };
 
 // ---- Keys ----
@@ -572,4 +590,20 @@ const pool = {
   },
 };
 
-export const things = { key, bytes, config, counter, sequence, pool };
+const node = {
+  title: "Node",
+  load: ({ name }) => get("nodes", { path: name }),
+  draw: ({ node }) => [
+    facts([
+      ["Version", count(node.version)],
+      ["Changed", node.changed_ms !== "0" && exactly(node.changed_ms)],
+      ["Children", children(node.path, count(node.children))],
+      ["Ends with", endsWith(node)],
+      ["ACL", node.acl.join(", ")],
+    ]),
+    secret(node.data, node.data_bytes),
+    shell(calling("nodes:get", { path: node.path })),
+  ],
+};
+
+export const things = { key, bytes, config, counter, sequence, pool, node };

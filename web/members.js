@@ -44,6 +44,7 @@ function drawMembers(sessions, where) {
   const members = [...(status?.members ?? [])].sort((a, b) => (a.name < b.name ? -1 : 1));
   const leader = members.find(member => member.id === status.leader);
   const leads = leader?.id === status?.member_id;
+  const zookeeper = status?.zookeeper;
   const lead = member =>
     button("Make leader", {
       title: `Make ${member.name} the leader?`,
@@ -91,6 +92,17 @@ function drawMembers(sessions, where) {
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
         ])
+      : null,
+    zookeeper
+      ? [
+          h("h2", {}, "ZooKeeper"),
+          facts([
+            ["Address", zookeeper.address || "none at this member"],
+            ["Connections", isRoot() && count(zookeeper.connections)],
+            ["Watches", isRoot() && count(zookeeper.watches)],
+            ["Nodes", isRoot() && h("a", { href: "#data?part=nodes" }, count(zookeeper.nodes))],
+          ]),
+        ]
       : null,
     h("h2", {}, "Sessions"),
     drawReply(sessions, ({ sessions, next }) => [
@@ -145,6 +157,7 @@ const OWNED = {
   RESERVATION: ["pool", "holds units of"],
   RESERVATION_WAIT: ["pool", "waits for"],
   INSTANCE: ["service", "provides"],
+  NODE: ["node"],
 };
 
 function owned({ kind, name }) {

@@ -18,6 +18,7 @@ export const KINDS = {
   configs: "settings",
   services: "services",
   sessions: "sessions of other users",
+  nodes: "nodes",
   members: "members",
   backups: "backups",
   history: "the history of keys",

@@ -1,0 +1,73 @@
+"""The page shows ZooKeeper's clients and their nodes, but only if there is a port for them."""
+
+import socket
+import struct
+
+import pytest
+from playwright.sync_api import expect
+
+from members import Member
+from test_views import found_by_axe
+
+EPHEMERAL = 1
+
+
+def sized(data):
+    return struct.pack("!i", len(data)) + data
+
+
+@pytest.fixture
+def tree():
+    """A member with one client of ZooKeeper, which has created some nodes and watches one."""
+    member = Member("--zookeeper", "127.0.0.1:0", "--zookeeper-max-session-timeout", "10m")
+    try:
+        host, port = member.start().ready().get("status")["zookeeper"]["address"].split(":")
+        with socket.create_connection((host, int(port)), timeout=60) as client, client.makefile("rb") as answers:
+
+            def ask(request):
+                client.sendall(sized(request))
+                return answers.read(struct.unpack("!i", answers.read(4))[0])
+
+            ask(struct.pack("!iqiq", 0, 0, 600_000, 0) + sized(bytes(16)))
+            for path, data, scheme, who, flags in (
+                (b"/kafka", b"", b"world", b"anyone", 0),
+                (b"/kafka/controller", b'{"brokerid":1}', b"world", b"anyone", EPHEMERAL),
+                (b"/kafka/users", b"a password", b"ip", b"10.0.0.7", 0),
+            ):
+                acl = struct.pack("!ii", 1, 31) + sized(scheme) + sized(who)
+                create = struct.pack("!ii", 1, 1) + sized(path) + sized(data) + acl + struct.pack("!i", flags)
+                assert ask(create)[12:16] == bytes(4)
+            ask(struct.pack("!ii", 2, 3) + sized(b"/kafka") + b"\1")
+            yield member
+    finally:
+        member.close()
+
+
+def test_from_the_status_to_a_node_and_its_session(tree, browser, shot, shell):
+    page = browser.open(tree.url, "cluster")
+    place, details = page.locator("#list"), page.locator("#open")
+    facts = place.locator("h2:text-is('ZooKeeper') + dl dd")
+    expect(facts).to_have_text([tree.get("status")["zookeeper"]["address"], "1", "1", "7"])
+    shot(page, "zookeeper")
+    facts.get_by_role("link").click()
+    place.locator("tr", has_text="/kafka").get_by_role("link", name="2", exact=True).click()
+    expect(place.locator("tr", has_text="/kafka/users")).to_contain_text("protected by its ACL")
+    place.get_by_role("link", name="/kafka/controller").click()
+    details.get_by_text("Show value").click()
+    for text in ('{"brokerid":1}', "world:anyone:cdrwa"):
+        expect(details).to_contain_text(text)
+    assert "brokerid" in shell(details.locator(".shell").inner_text())
+    shot(page, "nodes")
+    assert found_by_axe(page) == []
+    details.get_by_role("link", name="session").click()
+    expect(details.locator("#owned")).to_contain_text("/kafka/controller")
+    place.get_by_role("link", name="Up", exact=True).click()
+    expect(place.locator("#nodes")).to_contain_text("/zookeeper")
+
+
+def test_nothing_is_shown_without_the_port(member, browser):
+    page = browser.open(member.url, "cluster")
+    page.get_by_text("This member").wait_for()
+    expect(page.locator("#list")).not_to_contain_text("ZooKeeper")
+    page.goto(f"{member.url}#data")
+    expect(page.locator("#list .tabs a").last).to_have_text("Pools")
