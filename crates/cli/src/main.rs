@@ -42,6 +42,7 @@ mod tour;
 mod waiting;
 mod watch;
 mod zero;
+mod zookeeper;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -122,6 +123,8 @@ enum Command {
         #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAGS")]
         words: Vec<OsString>,
     },
+    /// Start the server with the configuration file of ZooKeeper
+    Zookeeper(zookeeper::ZookeeperArgs),
     /// Show the state of the cluster and of each member
     Status,
     /// List, add, replace and remove members
@@ -180,7 +183,7 @@ server.")]
 }
 
 /// Commands without `--output`, because they print no answer of a server.
-const WITHOUT_OUTPUT: &str = "gate, gate list, gate settle, guard sql, guard file, serve, etcd, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
+const WITHOUT_OUTPUT: &str = "gate, gate list, gate settle, guard sql, guard file, serve, etcd, zookeeper, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
     login, logout, context use, context put, context delete, \
     certs ca, certs client, certs server, certs show, certs revoke, certs tls-only, \
     queue work, config run, service run";
@@ -190,7 +193,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Run a command", &["lock", "once", "elect", "queue", "schedule", "reserve"]),
     ("Protect a service", &["gate", "guard"]),
     ("Share data", &["get", "put", "del", "kv", "watch", "config", "counter", "service", "session", "txn", "call"]),
-    ("Run the server", &["serve", "etcd", "status", "member", "certs", "snapshot", "log", "restore", "migrate"]),
+    (
+        "Run the server",
+        &["serve", "etcd", "zookeeper", "status", "member", "certs", "snapshot", "log", "restore", "migrate"],
+    ),
     ("Manage access", &["login", "logout", "context", "user", "role", "access", "namespace"]),
     ("Learn", &["tour", "simulate"]),
     ("More", &["completion", "help"]),
@@ -235,6 +241,9 @@ fn main() -> ExitCode {
     // etcd's flags are parsed separately, because some have the same names as ours.
     if let Some(words) = etcd::words(&all) {
         return etcd::run(words).unwrap_or_else(common::report);
+    }
+    if let Some(done) = zookeeper::run_if_script(&all) {
+        return done.unwrap_or_else(common::report);
     }
     completion::answer_shell(command_line);
     let done = signals::end_as_first_process().and_then(|()| parse()).and_then(|(common, command)| {
@@ -285,7 +294,7 @@ fn parse() -> Result<(Common, Command), Failure> {
     answers::read_output(&matches);
     let Cli { command } = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
     // `tenure serve` writes these warnings to its log.
-    if !matches!(command, Command::Serve(_)) {
+    if !matches!(command, Command::Serve(_) | Command::Zookeeper(_)) {
         connection::variable_warnings().iter().for_each(|warning| err!("warning: {warning}"));
     }
     Ok((common, command))
@@ -434,6 +443,7 @@ fn run(common: &Common, command: Command) -> Done {
         Command::Guard(args) => guard::run(args),
         Command::Serve(args) => serve::run(*args),
         Command::Etcd { words } => etcd::run(&words),
+        Command::Zookeeper(args) => zookeeper::run(args),
         Command::Status => block_on(status::run(common)),
         Command::Member(args) => block_on(member::run(common, args)),
         Command::User(args) => block_on(access::user(common, args)),
@@ -508,6 +518,16 @@ mod tests {
         let mut cli = command_line();
         cli.build();
         go("tenure", &mut cli, check);
+    }
+
+    /// A command that only fills in a request is not needed: `tenure call` makes it.
+    #[test]
+    fn there_are_at_most_110_commands() {
+        fn count(command: &clap::Command) -> usize {
+            command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(|inner| 1 + count(inner)).sum()
+        }
+        let count = count(&Cli::command());
+        assert!(count <= 110, "{count}");
     }
 
     #[test]

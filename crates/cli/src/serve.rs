@@ -289,6 +289,31 @@ pub(crate) fn by_words(words: Vec<OsString>) -> Result<ServeArgs, Failure> {
     args.map_err(|error| Failure::usage(error.to_string()))
 }
 
+/// Parses flags, and adds the defaults that neither a flag nor a variable sets. The value of a
+/// switch is empty.
+pub(crate) fn with_defaults(defaults: &[(&str, String)], flags: &[OsString]) -> Result<ServeArgs, Failure> {
+    let command = connection::without_useless_variables(ServeArgs::augment_args(clap::Command::new("serve")));
+    let mut words = [&[OsString::from("serve")][..], flags].concat();
+    let given = command.clone().try_get_matches_from(&words).map_err(|error| {
+        let text = error.to_string();
+        let why = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
+        Failure::usage(why).hint("`tenure serve --help` lists the flags")
+    })?;
+    crate::zero::refuse(&command, &given)?;
+    let is_given =
+        |id: &str| matches!(given.value_source(id), Some(ValueSource::CommandLine | ValueSource::EnvVariable));
+    if is_given("config") {
+        return Err(Failure::usage("--config only works with `tenure serve`").hint("pass its settings as flags"));
+    }
+    for (flag, value) in defaults {
+        // A member that joins gets the list of members from the others.
+        if !(is_given(&flag.replace('-', "_")) || (*flag == "cluster" && is_given("join"))) {
+            words.push(if value.is_empty() { format!("--{flag}") } else { format!("--{flag}={value}") }.into());
+        }
+    }
+    by_words(words)
+}
+
 /// Prepares the process for a member: logging, system limits and signals.
 pub(crate) fn prepare_process(args: &ServeArgs) -> Result<(), Failure> {
     log_to_stderr(args);
@@ -310,12 +335,16 @@ pub(crate) fn prepare_system() -> Result<(), Failure> {
 /// Runs until a signal or a fault.
 pub(crate) fn run(args: ServeArgs) -> Done {
     prepare_process(&args)?;
+    run_prepared(config(args.clone())?, &args)
+}
+
+/// The same after [`prepare_process`].
+pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> Done {
     connection::variable_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
-    let config = config(args.clone())?;
     if args.unsafe_no_fsync {
         tracing::warn!("--unsafe-no-fsync: a crash of this machine WILL lose acknowledged writes");
     }
-    run_member(config, async |server: &Server| greet(server, &args).await)
+    run_member(config, async |server: &Server| greet(server, args).await)
 }
 
 /// Runs a member until a signal or a fault. `greet` runs beside it, and may take long.
@@ -480,6 +509,10 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::AddressInUse { flag: "--listen", .. } => Some(
             "is a member running there already? --listen HOST:PORT chooses another address, 127.0.0.1:0 any free port",
         ),
+        StartError::AddressInUse { flag: "--zookeeper", .. } => Some("is a ZooKeeper still running there?"),
+        StartError::Listen { flag: "--zookeeper", .. } => {
+            Some("the port for ZooKeeper's clients needs an address of this machine")
+        }
         StartError::AddressInUse { .. } => {
             Some("each member on a machine needs its own --peer-listen HOST:PORT, and the others must know it")
         }

@@ -44,3 +44,4 @@ mod supervise;
 mod tls;
 mod tour;
 mod txn;
+mod zoo_cfg;

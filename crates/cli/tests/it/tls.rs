@@ -16,6 +16,7 @@ use rcgen::{
 
 use crate::common::{Server, TENURE, free_address, ok, refused, tenure, wait_for};
 use crate::members::three;
+use crate::nodes::ZooKeeperClient;
 
 /// The endpoint for commands that need no server.
 const NOWHERE: &str = "127.0.0.1:1";
@@ -579,6 +580,39 @@ fn beyond_loopback_only_tls_is_taken() {
     let _ = process.kill();
     let _ = process.wait();
     assert!(code == 400 && output.contains("takes only TLS"), "{code}: {output}");
+}
+
+/// Sends `srvr` with TLS. Probes may send `ruok` without a certificate.
+fn answers_with_tls(address: &str, flags: &[&str]) -> bool {
+    run("openssl", &[&["s_client", "-quiet", "-connect", address], flags].concat(), "srvr").1.contains("Node count")
+}
+
+#[test]
+fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
+    let address = free_address();
+    let _server = Server::start(&["--auto-tls", "--zookeeper", &address.replace("127.0.0.1", "0.0.0.0")]);
+    assert!(answers_with_tls(&address, &[]));
+    assert!(ZooKeeperClient::try_connect(&address).is_none());
+}
+
+#[test]
+fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
+    let (authority, folder, address) = (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
+    let (door, client) = (authority.door(1), authority.client("app", 2));
+    let (store, file) = (folder.path().join("store.pem"), folder.path().join("zoo.cfg"));
+    fs::write(&store, [door.key, door.cert].map(|file| fs::read(file).unwrap()).concat()).unwrap();
+    fs::set_permissions(&store, fs::Permissions::from_mode(0o600)).unwrap();
+    let (data, port, store, ca) =
+        (text(folder.path()), address.rsplit(':').next().unwrap(), text(&store), text(&authority.ca));
+    let lines = format!(
+        "dataDir={data}\nadmin.enableServer=false\nsecureClientPort={port}\nssl.keyStore.location={store}\n\
+         ssl.trustStore.location={ca}\nssl.trustStore.type=PEM\n"
+    );
+    fs::write(&file, lines).unwrap();
+    let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), folder, "");
+    let flags = ["-cert", &text(&client.cert), "-key", &text(&client.key)];
+    wait_for("an answer", MINUTE, || answers_with_tls(&address, &flags));
+    assert!(!answers_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
 }
 
 #[test]

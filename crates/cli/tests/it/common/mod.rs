@@ -97,6 +97,12 @@ impl Server {
         Self { process, address: address.to_owned(), data, folder }
     }
 
+    /// Starts a member by any command. `address` is where it will listen.
+    pub(crate) fn begin_by(command: &mut Command, folder: tempfile::TempDir, address: &str) -> Self {
+        let process = spawn_logged(command, folder.path());
+        Self { process, address: address.to_owned(), data: folder.path().to_owned(), folder }
+    }
+
     pub(crate) fn begin_as_etcd_again(&mut self, flags: &[String]) {
         self.process = spawn_etcd(&self.data, self.folder.path(), flags);
     }

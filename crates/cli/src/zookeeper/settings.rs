@@ -1,0 +1,458 @@
+//! Turns the keys of `zoo.cfg` into flags of `tenure serve`.
+//!
+//! Each key that acts is taken out of the list, so the rest are those without an effect. Errors are
+//! messages for the operator.
+
+use std::path::{Path, PathBuf};
+
+use tenure_server::{Config, is_loopback};
+
+use super::properties::{self, Properties};
+
+/// ZooKeeper's default.
+const TICK_MS: u64 = 3_000;
+/// The largest request that the default of `--memory-buffer-limit` allows.
+const REQUEST_BYTES_MAX: u64 = 32 << 20;
+const MAX_BUFFER: &str = "jute.maxbuffer";
+
+const NO_SASL: &str = "SASL and Kerberos are not supported; use client certificates or digest ACLs";
+/// Keys that protect something, by how they begin, with the values that need no support. Ignoring
+/// them would let in clients that ZooKeeper keeps out, or the other way round.
+const REFUSED: [(&str, &[&str], &str); 10] = [
+    (
+        "requireClientAuthScheme sessionRequireClientSASLAuth quorum.auth.enableSasl quorum.auth.serverRequireSasl \
+         quorum.auth.learnerRequireSasl java.security.auth.login.config",
+        &["false"],
+        NO_SASL,
+    ),
+    (
+        "authProvider. ssl.authProvider",
+        &["x509", ".X509AuthenticationProvider", ".DigestAuthenticationProvider", ".IPAuthenticationProvider"],
+        "SASL and custom providers are not supported; use client certificates or digest ACLs",
+    ),
+    ("enforce.auth.enabled", &["false"], "clients cannot be forced to use a scheme; require client certificates"),
+    (
+        "DigestAuthenticationProvider.superDigest SASLAuthenticationProvider.superPassword \
+         X509AuthenticationProvider.superUser superUser",
+        &[],
+        "the super user is not supported; `tenure call nodes:delete` can override an ACL",
+    ),
+    ("DigestAuthenticationProvider.enabled", &["true"], "digest logins cannot be turned off"),
+    ("DigestAuthenticationProvider.digestAlg", &["SHA1", "SHA-1"], "digests always use SHA1"),
+    ("audit.enable", &["false"], "the audit log does not record the requests of ZooKeeper's clients"),
+    (
+        "ssl.crl ssl.ocsp ssl.quorum.crl ssl.quorum.ocsp",
+        &["false"],
+        "revocations are not fetched; pass a list with --client-crl-file or --peer-crl-file",
+    ),
+    ("peerType", &["participant"], NO_OBSERVERS),
+    ("group. weight. oraclePath", &[], "each member has one vote, and a majority decides"),
+];
+const NO_OBSERVERS: &str = "observers are not supported, and this member would vote";
+
+#[derive(Debug, Default)]
+pub(super) struct Settings {
+    /// Flags without their dashes. Switches have an empty value.
+    pub(super) flags: Vec<(&'static str, String)>,
+    pub(super) plain_clients: bool,
+    /// Where ZooKeeper keeps its snapshots and its log.
+    pub(super) folders: Vec<PathBuf>,
+    /// The keys that have not been used.
+    keys: Properties,
+    notes: Vec<String>,
+}
+
+/// A line `server.ID=HOST:PORT:PORT[:ROLE][;[HOST:]PORT]`. The second port is for ZooKeeper's
+/// elections, and is not used.
+struct Member {
+    id: u64,
+    host: String,
+    port: u16,
+    /// The address for clients.
+    client: Option<String>,
+}
+
+impl Settings {
+    pub(super) fn read(file: &Path, jvm_flags: &str) -> Result<Self, String> {
+        let mut keys = read_properties(file)?;
+        if let Some(dynamic) = keys.remove("dynamicConfigFile") {
+            let more = read_properties(Path::new(&dynamic));
+            keys.extend(more.map_err(|why| format!("dynamicConfigFile {dynamic}: {why}"))?);
+        }
+        Self::of(keys, jvm_flags)
+    }
+
+    fn of(keys: Properties, jvm_flags: &str) -> Result<Self, String> {
+        let mut settings = Self { keys, ..Self::default() };
+        settings.add_system_properties(jvm_flags);
+        settings.keys.retain(|_, value| !value.is_empty());
+        settings.check_refused()?;
+        let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
+        // A folder of its own, because a member owns every file in its folder.
+        settings.set("data-dir", data_dir.join("tenure").display());
+        let client = settings.members(&data_dir)?;
+        settings.client_port(client)?;
+        settings.limits()?;
+        let log_dir = settings.keys.get("dataLogDir").map(PathBuf::from);
+        settings.folders = std::iter::once(data_dir).chain(log_dir).collect();
+        Ok(settings)
+    }
+
+    /// What the operator should know about a member with these settings.
+    pub(super) fn notes(&self, config: &Config) -> Vec<String> {
+        let mut notes = self.notes.clone();
+        if !self.keys.is_empty() {
+            let keys: Vec<&str> = self.keys.keys().map(String::as_str).collect();
+            notes.push(format!("these settings of ZooKeeper have no effect: {}", keys.join(", ")));
+        }
+        if let Some(address) = config.zookeeper.as_ref().filter(|address| self.plain_clients && !is_loopback(address)) {
+            notes.push(format!(
+                "clients on other machines can connect to {address} in plain text, as with ZooKeeper; \
+                 clientPortAddress=127.0.0.1 keeps them out, and secureClientPort encrypts"
+            ));
+        }
+        if config.peer_tls.is_none() && config.cluster_secret.is_none() && config.cluster.len() > 1 {
+            notes.extend((!is_loopback(&config.peer_listen)).then(|| {
+                "members use plain text unless their folders have a secret: `tenure member secret > FILE` makes one \
+                 for --cluster-secret-file"
+                    .to_owned()
+            }));
+        }
+        notes
+    }
+
+    fn set(&mut self, flag: &'static str, value: impl ToString) {
+        self.flags.push((flag, value.to_string()));
+    }
+
+    fn number<N: std::str::FromStr>(&mut self, key: &str) -> Result<Option<N>, String> {
+        let parse = |value: String| value.parse().map_err(|_| format!("{key}={value}: this number is not valid"));
+        self.keys.remove(key).map(parse).transpose()
+    }
+
+    fn switch(&mut self, key: &str) -> Result<Option<bool>, String> {
+        let parse = |value: String| match &*value.to_lowercase() {
+            "true" | "yes" => Ok(true),
+            "false" | "no" => Ok(false),
+            _ => Err(format!("{key}={value}: this must be true or false")),
+        };
+        self.keys.remove(key).map(parse).transpose()
+    }
+
+    /// ZooKeeper treats the key `NAME` like `-Dzookeeper.NAME`, and the file wins.
+    fn add_system_properties(&mut self, jvm_flags: &str) {
+        let mut properties = Properties::new();
+        let words = jvm_flags.split_whitespace().map(|word| word.trim_matches(['"', '\'']));
+        for (name, value) in words.filter_map(|word| word.strip_prefix("-D")?.split_once('=')) {
+            match name.strip_prefix("zookeeper.") {
+                // Test harnesses set it for every server. Without it, no client gains access.
+                Some("DigestAuthenticationProvider.superDigest") => {
+                    self.notes.push(format!("-D{name} has no effect: ACLs apply to the super user too"));
+                }
+                Some(key) => drop(properties.insert(key.to_owned(), value.to_owned())),
+                None if name == MAX_BUFFER || name == "java.security.auth.login.config" => {
+                    self.keys.insert(name.to_owned(), value.to_owned());
+                }
+                None => {}
+            }
+        }
+        properties.append(&mut self.keys);
+        self.keys = properties;
+    }
+
+    fn check_refused(&self) -> Result<(), String> {
+        for (key, value) in &self.keys {
+            for (keys, harmless, why) in REFUSED {
+                let is_harmless = harmless.iter().any(|it| value.to_lowercase().ends_with(&it.to_lowercase()));
+                if !is_harmless && keys.split(' ').any(|start| key.starts_with(start)) {
+                    // Without the value, which may be a password.
+                    return Err(format!("{key} is refused: {why}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Sets the members and Tenure's own port. Returns the address for clients, if the line of this
+    /// member has one.
+    fn members(&mut self, data_dir: &Path) -> Result<Option<String>, String> {
+        let lines = self.keys.extract_if(.., |key, _| key.starts_with("server."));
+        let parse =
+            |(key, value): (String, String)| Member::parse(&key, &value).map_err(|why| format!("{key}={value}: {why}"));
+        let members: Vec<Member> = lines.map(parse).collect::<Result<_, _>>()?;
+        let own = match &members[..] {
+            [] | [_] => members.first(),
+            _ => Some(find_own(&members, &data_dir.join("myid"))?),
+        };
+        let is_near = |one: &Member, other: &Member| {
+            one.host == other.host || (is_loopback(&one.address()) && is_loopback(&other.address()))
+        };
+        let shares_machine = own.is_some_and(|own| members.iter().any(|it| it.id != own.id && is_near(own, it)));
+        match (self.switch("admin.enableServer")?, self.number::<u16>("admin.serverPort")?) {
+            (None | Some(true), Some(port)) => self.set("listen", format!("127.0.0.1:{port}")),
+            (None | Some(true), None) if !shares_machine => {}
+            _ => self.set("listen", "127.0.0.1:0"),
+        }
+        let Some(own) = own else { return Ok(None) };
+        self.set("name", format!("n{}", own.id));
+        if members.len() > 1 {
+            if let Some(member) = members.iter().find(|member| matches!(&*member.host, "0.0.0.0" | "[::]")) {
+                return Err(format!(
+                    "server.{}: write the host at which the others reach this member instead of {}, and add \
+                     quorumListenOnAllIPs=true",
+                    member.id, member.host
+                ));
+            }
+            let cluster: Vec<String> = members.iter().map(|it| format!("n{}={}", it.id, it.address())).collect();
+            self.set("cluster", cluster.join(","));
+        }
+        match self.switch("quorumListenOnAllIPs")? {
+            Some(true) => self.set("peer-listen", format!("0.0.0.0:{}", own.port)),
+            _ => self.set("peer-listen", own.address()),
+        }
+        if self.switch("sslQuorum")? == Some(true) {
+            let (keys, trusted) = (self.pem_file("ssl.quorum.keyStore")?, self.pem_file("ssl.quorum.trustStore")?);
+            self.flags.extend([("peer-cert", keys.clone()), ("peer-key", keys), ("peer-ca", trusted)]);
+        }
+        Ok(own.client.clone())
+    }
+
+    fn client_port(&mut self, of_member: Option<String>) -> Result<(), String> {
+        let plain = match (self.address("clientPort")?, of_member) {
+            (Some(own), Some(other)) if own.rsplit(':').next() != other.rsplit(':').next() => {
+                return Err(format!("clientPort is {own}, but the line of this server has {other}"));
+            }
+            // The narrower address wins.
+            (Some(own), Some(other)) => Some(if own.starts_with("0.0.0.0:") { other } else { own }),
+            (own, other) => own.or(other),
+        };
+        self.plain_clients = plain.is_some();
+        let address = match (plain, self.address("secureClientPort")?) {
+            (Some(address), None) | (None, Some(address)) => address,
+            (None, None) => return Err("clientPort is not set".to_owned()),
+            (Some(_), Some(_)) => {
+                return Err("a member has only one port for these clients: keep secureClientPort for TLS alone, or \
+                            clientPort with client.portUnification=true for both"
+                    .to_owned());
+            }
+        };
+        self.set("zookeeper", address);
+        if self.plain_clients && self.switch("client.portUnification")? != Some(true) {
+            return Ok(());
+        }
+        let keys = self.pem_file("ssl.keyStore")?;
+        self.flags.extend([("cert-file", keys.clone()), ("key-file", keys)]);
+        if self.keys.remove("ssl.enabledProtocols").is_some_and(|versions| versions == "TLSv1.3") {
+            self.set("tls-min-version", "TLS1.3");
+        }
+        // A client that may use plain text needs no certificate.
+        if self.plain_clients {
+            return Ok(());
+        }
+        let client_auth = self.keys.remove("ssl.clientAuth").unwrap_or_default().to_lowercase();
+        if !matches!(&*client_auth, "none" | "want") {
+            let trusted = self.pem_file("ssl.trustStore")?;
+            self.set("trusted-ca-file", trusted);
+        }
+        Ok(())
+    }
+
+    /// The port under this key, with the host under the same key plus `Address`.
+    fn address(&mut self, key: &str) -> Result<Option<String>, String> {
+        let host = self.keys.remove(&format!("{key}Address"));
+        Ok(match (self.number::<u16>(key)?, host) {
+            (None, None) => None,
+            (None, Some(_)) => return Err(format!("{key}Address is set, but {key} is not")),
+            (Some(port), None) => Some(format!("0.0.0.0:{port}")),
+            (Some(port), Some(host)) if host.contains(':') && !host.starts_with('[') => {
+                Some(format!("[{host}]:{port}"))
+            }
+            (Some(port), Some(host)) => Some(format!("{host}:{port}")),
+        })
+    }
+
+    /// The file of a key store or a trust store.
+    fn pem_file(&mut self, store: &str) -> Result<String, String> {
+        let key = format!("{store}.location");
+        let file = self.keys.remove(&key).ok_or_else(|| format!("TLS is turned on, but {key} is not set"))?;
+        let kind = self.keys.remove(&format!("{store}.type"));
+        if !kind.as_deref().or(file.rsplit('.').next()).is_some_and(|kind| kind.eq_ignore_ascii_case("pem")) {
+            return Err(format!(
+                "{key}={file}: only PEM is supported. `openssl pkcs12 -nodes -in STORE.p12 -out STORE.pem` converts \
+                 PKCS12, and `keytool -importkeystore` makes PKCS12 from JKS"
+            ));
+        }
+        Ok(file)
+    }
+
+    fn limits(&mut self) -> Result<(), String> {
+        let tick = self.number::<std::num::NonZeroU32>("tickTime")?.map_or(TICK_MS, |tick| tick.get().into());
+        let mut timeout = |key: &str, ticks: u64| match self.number::<i32>(key)? {
+            None | Some(-1) => Ok(ticks * tick),
+            Some(ms) if ms > 0 => Ok(ms as u64),
+            Some(ms) => Err(format!("{key}={ms}: this must be greater than zero")),
+        };
+        let (min, max) = (timeout("minSessionTimeout", 2)?, timeout("maxSessionTimeout", 20)?);
+        if min > max {
+            return Err(format!("minSessionTimeout ({min} ms) is above maxSessionTimeout ({max} ms)"));
+        }
+        self.set("zookeeper-min-session-timeout", format!("{min}ms"));
+        self.set("zookeeper-max-session-timeout", format!("{max}ms"));
+        if let Some(max @ 1..) = self.number::<u32>("maxClientCnxns")? {
+            self.set("zookeeper-max-client-connections", max);
+        }
+        if self.switch("forceSync")? == Some(false) {
+            self.set("unsafe-no-fsync", "");
+        }
+        if let Some(text) = self.keys.remove(MAX_BUFFER) {
+            let bytes = text.strip_prefix("0x").map_or_else(|| text.parse(), |hex| u64::from_str_radix(hex, 16));
+            let bytes = bytes.ok().filter(|bytes| *bytes > 0);
+            let bytes = bytes.ok_or_else(|| format!("{MAX_BUFFER}={text}: this must be a number of bytes"))?;
+            if bytes > REQUEST_BYTES_MAX {
+                self.notes.push(format!("{MAX_BUFFER}={text} is lowered to {REQUEST_BYTES_MAX}"));
+            }
+            self.set("max-request-bytes", bytes.min(REQUEST_BYTES_MAX));
+        }
+        Ok(())
+    }
+}
+
+impl Member {
+    fn parse(key: &str, value: &str) -> Result<Self, &'static str> {
+        const FORM: &str = "write server.ID=HOST:PORT:PORT, and optionally ;CLIENT-PORT";
+        let id = key.trim_start_matches("server.").parse().map_err(|_| FORM)?;
+        let (peer, client) = value.split_once(';').map_or((value, None), |(peer, client)| (peer, Some(client.trim())));
+        let peer = peer.trim().to_lowercase();
+        if peer.ends_with(":observer") {
+            return Err(NO_OBSERVERS);
+        }
+        if peer.contains('|') {
+            return Err("a member can have only one address");
+        }
+        let (rest, election_port) = peer.trim_end_matches(":participant").rsplit_once(':').ok_or(FORM)?;
+        let (host, port) = rest.rsplit_once(':').filter(|(host, _)| !host.is_empty()).ok_or(FORM)?;
+        let port = election_port.parse::<u16>().and(port.parse()).map_err(|_| FORM)?;
+        let client = client.map(|it| if it.contains(':') { it.to_owned() } else { format!("0.0.0.0:{it}") });
+        Ok(Self { id, host: host.to_owned(), port, client })
+    }
+
+    fn address(&self) -> String {
+        format!("{}:{}", self.host, self.port)
+    }
+}
+
+fn find_own<'m>(members: &'m [Member], myid: &Path) -> Result<&'m Member, String> {
+    let file = myid.display();
+    let text = std::fs::read_to_string(myid);
+    let text = text.map_err(|error| format!("{file} must contain the ID of this server: {error}"))?;
+    let id = text.lines().next().unwrap_or_default().trim();
+    let own = members.iter().find(|member| id.parse() == Ok(member.id));
+    own.ok_or_else(|| format!("{file} contains `{id}`, but server.{id} is not set"))
+}
+
+fn read_properties(file: &Path) -> Result<Properties, String> {
+    // Comments in old files may not be UTF-8.
+    properties::parse(&String::from_utf8_lossy(&std::fs::read(file).map_err(|error| error.to_string())?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The settings of server 2. Spaces separate the lines.
+    fn settings(lines: &str, jvm_flags: &str) -> Result<Settings, String> {
+        let folder = tempfile::tempdir().unwrap();
+        std::fs::write(folder.path().join("myid"), "2\n").unwrap();
+        let text = format!("dataDir={}\n{}", folder.path().display(), lines.replace(' ', "\n"));
+        Settings::of(properties::parse(&text).unwrap(), jvm_flags)
+    }
+
+    /// `-FLAG` is a flag that must not be set.
+    #[test]
+    fn keys_become_flags() {
+        for (lines, expected) in [
+            (
+                "tickTime=2000 clientPort=2181 maxClientCnxns=0",
+                "zookeeper=0.0.0.0:2181 zookeeper-min-session-timeout=4000ms zookeeper-max-session-timeout=40000ms \
+                 -listen -cluster -zookeeper-max-client-connections -unsafe-no-fsync",
+            ),
+            (
+                "clientPort=1 clientPortAddress=::1 maxSessionTimeout=180000 minSessionTimeout=-1 maxClientCnxns=60 \
+                 forceSync=no admin.serverPort=8080 jute.maxbuffer=0x400000",
+                "zookeeper=[::1]:1 zookeeper-min-session-timeout=6000ms zookeeper-max-session-timeout=180000ms \
+                 zookeeper-max-client-connections=60 unsafe-no-fsync= listen=127.0.0.1:8080 max-request-bytes=4194304",
+            ),
+            (
+                "server.1=a:2888:3888;2181 server.2=b:2888:3888:participant;b:2182 server.3=[fd00::3]:2888:3888",
+                "name=n2 cluster=n1=a:2888,n2=b:2888,n3=[fd00::3]:2888 peer-listen=b:2888 zookeeper=b:2182 -listen",
+            ),
+            ("clientPort=1 server.1=localhost:2:3 server.2=127.0.0.1:4:5", "listen=127.0.0.1:0"),
+            ("server.1=localhost:2888:3888;2181", "name=n1 zookeeper=0.0.0.0:2181 -cluster -listen"),
+            (
+                "clientPort=1 server.1=a:2:3 server.2=b:2:3 quorumListenOnAllIPs=true sslQuorum=true \
+                 ssl.quorum.keyStore.location=k.pem ssl.quorum.trustStore.location=t ssl.quorum.trustStore.type=PEM",
+                "peer-listen=0.0.0.0:2 peer-cert=k.pem peer-key=k.pem peer-ca=t",
+            ),
+            (
+                "secureClientPort=2281 ssl.keyStore.location=k.pem ssl.trustStore.location=t.pem",
+                "zookeeper=0.0.0.0:2281 cert-file=k.pem key-file=k.pem trusted-ca-file=t.pem",
+            ),
+            (
+                "clientPort=1 client.portUnification=true ssl.keyStore.location=k.pem",
+                "cert-file=k.pem -trusted-ca-file",
+            ),
+            ("clientPort=1 sessionRequireClientSASLAuth=false peerType=participant", "-cert-file"),
+        ] {
+            let flags = settings(lines, "").unwrap().flags;
+            let value = |name: &str| flags.iter().find(|(flag, _)| *flag == name).map(|(_, value)| value.as_str());
+            for word in expected.split(' ') {
+                match word.split_once('=') {
+                    Some((flag, expected)) => assert_eq!(value(flag), Some(expected), "{flag} of {lines}"),
+                    None => assert_eq!(value(&word[1..]), None, "{word} of {lines}"),
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn unsupported_and_invalid_keys_are_refused_with_the_reason() {
+        for (line, expected) in [
+            ("requireClientAuthScheme=sasl", "SASL and Kerberos are not supported"),
+            ("authProvider.1=org.apache.zookeeper.server.auth.SASLAuthenticationProvider", "authProvider.1 is refused"),
+            ("quorum.auth.enableSasl=true", "SASL and Kerberos are not supported"),
+            ("DigestAuthenticationProvider.superDigest=super:x", "the super user is not supported"),
+            ("server.1=a:2:3 server.2=b:2:3:observer", "observers are not supported"),
+            ("server.1=a:2:3 server.3=b:2:3", "contains `2`, but server.2 is not set"),
+            ("server.1=a:2:3 server.2=0.0.0.0:2:3", "quorumListenOnAllIPs=true"),
+            ("server.1=a:2", "write server.ID=HOST:PORT:PORT"),
+            ("server.1=a:2:3;2182", "but the line of this server has 0.0.0.0:2182"),
+            ("secureClientPort=2281", "only one port"),
+            ("clientPort= secureClientPort=1 ssl.keyStore.location=k.jks", "only PEM is supported"),
+            ("clientPort= secureClientPort=1 ssl.keyStore.location=k.pem", "ssl.trustStore.location is not set"),
+            ("clientPort=", "clientPort is not set"),
+            ("clientPort=65536", "this number is not valid"),
+            ("tickTime=0", "this number is not valid"),
+            ("minSessionTimeout=70000", "is above maxSessionTimeout (60000 ms)"),
+            ("jute.maxbuffer=4M", "a number of bytes"),
+        ] {
+            let why = settings(&format!("clientPort=2181 {line}"), "").unwrap_err();
+            assert!(why.contains(expected), "{line}: {why}");
+        }
+    }
+
+    #[test]
+    fn flags_for_java_count_as_in_zookeeper() {
+        let jvm_flags = "-Xmx1g -Djute.maxbuffer=50000000 -Dzookeeper.forceSync=no -Dzookeeper.admin.serverPort=1 \
+                         -Dzookeeper.snapCount=5 -Dzookeeper.DigestAuthenticationProvider.superDigest=super:x";
+        let found = settings("clientPort=1 admin.serverPort=2 jute.maxbuffer=7 initLimit=5", jvm_flags).unwrap();
+        for (flag, value) in [("max-request-bytes", "33554432"), ("unsafe-no-fsync", ""), ("listen", "127.0.0.1:2")] {
+            assert!(found.flags.contains(&(flag, value.to_owned())), "{flag}: {found:?}");
+        }
+        let notes = found.notes(&Config::default()).join("\n");
+        for note in ["ACLs apply to the super user too", "is lowered to", "no effect: initLimit, snapCount"] {
+            assert!(notes.contains(note), "{notes}");
+        }
+        let why = settings("clientPort=1", "-Djava.security.auth.login.config=jaas.conf").unwrap_err();
+        assert!(why.contains(NO_SASL), "{why}");
+    }
+}

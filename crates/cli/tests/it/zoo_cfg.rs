@@ -1,0 +1,120 @@
+//! Members that are started with ZooKeeper's configuration file.
+
+use std::fs;
+use std::net::TcpListener;
+use std::path::Path;
+use std::process::Command;
+
+use crate::common::{Server, TENURE, ended, free_address, ok};
+use crate::nodes::ZooKeeperClient;
+
+fn port(address: &str) -> &str {
+    address.rsplit(':').next().unwrap()
+}
+
+/// A folder that is the `dataDir` of its own `zoo.cfg`.
+fn folder_with(lines: &str) -> tempfile::TempDir {
+    let folder = tempfile::tempdir().unwrap();
+    fs::write(folder.path().join("zoo.cfg"), format!("dataDir={}\n{lines}", folder.path().display())).unwrap();
+    folder
+}
+
+fn command(folder: &Path) -> Command {
+    let mut command = Command::new(TENURE);
+    command.arg("zookeeper").arg(folder.join("zoo.cfg"));
+    command
+}
+
+#[test]
+fn the_sample_file_starts_a_member_that_says_what_it_did() {
+    let (clients, own) = (free_address(), free_address());
+    let folder = folder_with(&format!(
+        "# The number of milliseconds of each tick\ntickTime=2000\ninitLimit=10\nsyncLimit=5\nclientPort={}\n\
+         #maxClientCnxns=60\nadmin.serverPort={}\nzookeeper=unknown\n",
+        port(&clients),
+        port(&own)
+    ));
+    let mut command = command(folder.path());
+    command.env("SERVER_JVMFLAGS", "-Xmx1g -Djute.maxbuffer=4194304").args(["--label", "from-a-flag"]);
+    let mut server = Server::begin_by(&mut command, folder, &own);
+    server.await_ready();
+    let mut client = ZooKeeperClient::connect(&clients);
+    assert_eq!((client.timeout_ms, client.create("/large", &vec![7; 3_000_000])), (40_000, 0));
+    assert!(ok(&own, &["call", "status"]).contains("from-a-flag"));
+    server.await_log("have no effect: initLimit, syncLimit, zookeeper\n");
+    server.await_log(&format!("other machines can connect to 0.0.0.0:{} in plain text", port(&clients)));
+    server.await_log(&format!("serving on {own} "));
+    // Plain text for ZooKeeper's clients does not open Tenure's own port.
+    let (code, why) = ended(self::command(server.folder.path()).args(["--listen", "0.0.0.0:0"]));
+    assert!(code == 64 && why.contains("0.0.0.0:0 can be reached from other machines"), "{why}");
+}
+
+/// As the tests of go-zookeeper start them.
+#[test]
+fn three_members_share_a_machine_under_the_name_of_the_script() {
+    let clients = [(); 3].map(|()| free_address());
+    let members = (1..=3).map(|id| format!("server.{id}={}:{}\n", free_address(), port(&free_address())));
+    let members: String = members.collect();
+    let begin = |(clients, id): (&String, u32)| {
+        let folder = folder_with(&format!(
+            "admin.enableServer=false\ntickTime=500\nclientPort={}\nreconfigEnabled=true\n\
+             4lw.commands.whitelist=*\nstandaloneEnabled=false\n{members}",
+            port(clients)
+        ));
+        fs::write(folder.path().join("myid"), format!("{id}\n")).unwrap();
+        let script = folder.path().join("zkServer.sh");
+        std::os::unix::fs::symlink(TENURE, &script).unwrap();
+        let (code, why) = ended(Command::new(&script).arg("start"));
+        assert!(code == 64 && why.contains("start-foreground FILE"), "{why}");
+        let mut command = Command::new(script);
+        command.arg("start-foreground").arg(folder.path().join("zoo.cfg")).env_clear();
+        command.env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
+        Server::begin_by(&mut command, folder, "")
+    };
+    let servers: Vec<Server> = clients.iter().zip(1..).map(begin).collect();
+    assert_eq!(ZooKeeperClient::connect(&clients[0]).create("/shared", b""), 0);
+    assert!(clients[1..].iter().all(|address| ZooKeeperClient::connect(address).exists("/shared")));
+    servers[2].await_log("member n3,");
+    servers[2].await_log("ACLs apply to the super user too");
+}
+
+#[test]
+fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
+    let (clients, own) = (free_address(), free_address());
+    let folder = folder_with(&format!("admin.serverPort={}\n", port(&own)));
+    let path = &folder.path().to_owned();
+    let file =
+        format!("{}dynamicConfigFile={}/dynamic\n", fs::read_to_string(path.join("zoo.cfg")).unwrap(), path.display());
+    fs::write(path.join("zoo.cfg"), file).unwrap();
+    let (peer, other) = (free_address(), free_address());
+    let members = format!("server.7={peer}:3888:participant;{clients}\nserver.8={other}:3889:participant;2181\n");
+    fs::write(path.join("dynamic"), members).unwrap();
+    fs::write(path.join("myid"), "7").unwrap();
+    fs::create_dir(path.join("version-2")).unwrap();
+    fs::write(path.join("version-2/snapshot.0"), "ZKSN").unwrap();
+    let (code, why) = ended(&mut command(path));
+    let hint = format!("tenure migrate from-zookeeper HOST:PORT --data-dir {}/tenure --name n7\n", path.display());
+    assert!(code == 64 && why.contains(&hint) && !path.join("tenure").exists(), "{why}");
+
+    // Another member stands for the ZooKeeper.
+    let source = free_address();
+    let _source = Server::start(&["--zookeeper", &source]);
+    assert_eq!(ZooKeeperClient::connect(&source).create("/moved", b""), 0);
+    let data = path.join("tenure");
+    ok(&own, &["migrate", "from-zookeeper", &source, "--data-dir", data.to_str().unwrap(), "--name", "n7"]);
+    let other = TcpListener::bind(other).unwrap();
+    let mut server = Server::begin_by(&mut command(path), folder, &own);
+    server.await_ready();
+    assert!(ZooKeeperClient::connect(&clients).exists("/moved"));
+    // The copy is a cluster of its own, and has no business with the other servers of the file.
+    server.stop();
+    other.set_nonblocking(true).unwrap();
+    assert!(other.accept().is_err());
+}
+
+#[test]
+fn a_key_that_protects_is_never_ignored() {
+    let folder = folder_with("clientPort=2181\nrequireClientAuthScheme=sasl\n");
+    let (code, why) = ended(&mut command(folder.path()));
+    assert!(code == 64 && why.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"), "{why}");
+}
