@@ -151,6 +151,8 @@ class Session:
                 parts.append(sorted(r.buffer() for _ in range(r.int())))
             elif kind == "a":
                 parts.append([(r.int(), r.buffer(), r.buffer()) for _ in range(r.int())])
+            elif kind == "i":
+                parts.append(r.int())
             elif kind == "s":
                 parts.append(self.stat(r))
         return parts
@@ -160,13 +162,13 @@ class Session:
         version, cversion, aversion = r.int(), r.int(), r.int()
         owner, length, children, pzxid = r.take(">q"), r.int(), r.int(), r.take(">q")
         zxid = [self.names.of("z", it) for it in (czxid, mzxid, pzxid)]
-        owner = owner if owner < 0 else self.names.of("session", owner)
+        owner = self.names.of("session", owner)
         return (*zxid, ctime > 0, mtime >= ctime, version, cversion, aversion, owner, length, children)
 
 
-# What the answer to each request contains: bytes, a list of names, an ACL, a stat.
+# What the answer to each request contains: bytes, a list of names, an ACL, a stat, a number.
 SHAPES = {1: "b", 2: "", 3: "s", 4: "bs", 5: "s", 6: "as", 7: "s", 8: "l", 9: "b", 12: "ls", 13: "", 14: "multi",
-          15: "bs", 19: "bs", 21: "bs", 101: "", 103: "l", 11: ""}
+          15: "bs", 19: "bs", 21: "bs", 101: "", 103: "l", 11: "", 17: "", 18: "", 22: "multi", 104: "i", 106: "i"}
 
 
 def path(random):
@@ -195,7 +197,9 @@ def change(random, base):
 
 def request(random, base):
     at, watch = base + path(random)[2:], random.random() < 0.5
-    kind = random.randrange(20)
+    kind = random.randrange(24)
+    if kind >= 20:
+        return rare_request(random, base, at)
     if kind < 9:
         number, body = change(random, base)
         while number == 13:
@@ -214,6 +218,23 @@ def request(random, base):
     if kind == 18:
         return 6, Wire().text(at)
     return 7, Wire().text(at).acl(random.choice([ANYONE, [(17, "world", "anyone")], [(30, "world", "anyone")]])).int(-1)
+
+
+def rare_request(random, base, at):
+    number = random.choice([17, 18, 19, 21, 22, 103, 104, 106, 106])
+    if number == 19:
+        return number, Wire().text(at).buffer(b"").acl(ANYONE).int(4)
+    if number == 21:
+        return number, Wire().text(at).buffer(b"").acl(ANYONE).int(random.choice([5, 6])).long(600_000)
+    if number == 22:
+        parts = [(random.choice([4, 8]), base + path(random)[2:]) for _ in range(random.randrange(4))]
+        body = b"".join(Wire().int(kind).flag(False).int(-1).text(it).flag(False) for kind, it in parts)
+        return number, body + Wire().int(-1).flag(True).int(-1)
+    at = random.choice([at, base])
+    if number in (103, 104):
+        return number, Wire().text(at)
+    # The kind of a watch to add, or of those to check or remove.
+    return number, Wire().text(at).int(random.randrange(2) if number == 106 else random.randint(1, 5))
 
 
 def play(address, seed):
@@ -282,6 +303,8 @@ def zookeeper(folder):
     (port,) = free_ports(1)
     settings = {"extendedTypesEnabled": "true", "admin.enableServer": "false", "4lw.commands.whitelist": "*"}
     flags = [f"-Dzookeeper.{name}={value}" for name, value in settings.items()]
+    # Containers are deleted after a time, which would differ between the servers.
+    flags += ["-Dznode.container.checkIntervalMs=86400000"]
     command = ["java", *flags, "-cp", f"{os.environ['ZOOKEEPER']}/*", "org.apache.zookeeper.server.ZooKeeperServerMain"]
     # The length of a tick, and no limit of connections.
     command += [str(port), f"{folder}/zookeeper", "2000", "0"]

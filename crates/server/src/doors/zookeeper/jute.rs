@@ -97,7 +97,8 @@ pub(super) trait Write {
         // It rises with each child that comes or goes.
         self.int(node.creations.wrapping_mul(2).wrapping_sub(node.children as i32));
         self.int(node.acl_version);
-        self.long(node.owner as i64);
+        // Like ZooKeeper, this hides the marks of containers and TTL nodes.
+        self.long(node.session().map_or(0, |session| session.0 as i64));
         self.int(node.data.as_ref().map_or(0, |data| data.len() as i32));
         self.int(node.children as i32);
         self.long(node.children_changed.0 as i64);
