@@ -5,6 +5,7 @@ use crate::tools;
 
 /// `member` is the server.
 pub(crate) fn sample(tally: &mut Tally, member: &str) {
+    promises(tally, member, "50");
     requests(tally, member, "60");
     copy(tally, member);
     // They call most functions of a client, and its recipes.
@@ -13,6 +14,7 @@ pub(crate) fn sample(tally: &mut Tally, member: &str) {
 }
 
 pub(crate) fn proof(tally: &mut Tally, member: &str) {
+    promises(tally, member, "1000");
     requests(tally, member, "200");
     copy(tally, member);
     kazoo(tally, member, &["kazoo.tests"]);
@@ -29,16 +31,19 @@ pub(crate) fn proof(tally: &mut Tally, member: &str) {
         });
     }
     application(tally, member, "3", "Kafka moves to KRaft", "kafka", "kraft.py");
-    tally.step("the same load on ZooKeeper and on us", |t| {
-        let Some(jars) = packages(t, "client") else { return missing() };
-        let release = root().join("target/release/tenure").display().to_string();
-        t.cargo("build --release --bin tenure", &[])
-            .and(|| beside(t, &release).with("ZOOKEEPER", &jars).command("python3", &["load.py"]))
-    });
-    tally.step("a million nodes from ZooKeeper to us", |t| {
-        let Some(jars) = packages(t, "client") else { return missing() };
-        let release = root().join("target/release/tenure").display().to_string();
-        beside(t, &release).with("ZOOKEEPER", &jars).command("python3", &["move.py", "--nodes", "1000000"])
+    if !tally.quiet_step("release build", |t| t.cargo("build --release --bin tenure", &[])) {
+        return;
+    }
+    let release = root().join("target/release/tenure").display().to_string();
+    tally.step("crowds of clients", |t| pytest(&beside(t, &release), &["-s", "test_crowds.py"]));
+    script(tally, &release, "the same load on ZooKeeper and on us", &["load.py"]);
+    script(tally, &release, "a million nodes from ZooKeeper to us", &["move.py", "--nodes", "1000000"]);
+}
+
+/// `cuts` is the number of times that a connection is cut between events.
+fn promises(tally: &mut Tally, member: &str, cuts: &str) {
+    tally.step("what clients of ZooKeeper can rely on", |t| {
+        pytest(&beside(t, member).with("CUTS", cuts), &["-n", "3", "--timeout", "600", "test_promises.py"])
     });
 }
 
@@ -65,30 +70,32 @@ fn suite(tally: &mut Tally, member: &str, folder: &str, name: &str) {
     });
 }
 
-/// Moves nodes from ZooKeeper to us.
-fn copy(tally: &mut Tally, member: &str) {
-    tally.step("from ZooKeeper to us", |t| {
+/// A Python program that also starts the real ZooKeeper.
+fn script(tally: &mut Tally, member: &str, name: &str, args: &[&str]) {
+    tally.step(name, |t| {
         let Some(jars) = packages(t, "client") else { return missing() };
-        beside(t, member).with("ZOOKEEPER", &jars).command("python3", &["move.py"])
+        beside(t, member).with("ZOOKEEPER", &jars).command("python3", args)
     });
+}
+
+fn copy(tally: &mut Tally, member: &str) {
+    script(tally, member, "from ZooKeeper to us", &["move.py"]);
 }
 
 fn requests(tally: &mut Tally, member: &str, seeds: &str) {
-    tally.step("the same requests to ZooKeeper and to us", |t| {
-        let Some(jars) = packages(t, "client") else { return missing() };
-        let t = beside(t, member).with("ZOOKEEPER", &jars);
-        t.command("python3", &["differential.py", "--seeds", seeds])
-    });
+    script(tally, member, "the same requests to ZooKeeper and to us", &["differential.py", "--seeds", seeds]);
 }
 
 fn kazoo(tally: &mut Tally, member: &str, modules: &[&str]) {
-    tally.step("the tests of kazoo", |t| {
-        let Some(pytest) = tools::kazoo(t) else { return missing() };
-        let t = beside(t, member);
-        // Each process has three members of its own.
-        let args = "-q --disable-warnings -n 6 --timeout 120 -p no:cacheprovider -p kazoo_plugin --pyargs";
-        t.command(&pytest, &args.split(' ').chain(modules.iter().copied()).collect::<Vec<_>>())
-    });
+    // Each process has three members of its own.
+    let args = [&["-n", "6", "--timeout", "120", "--pyargs"], modules].concat();
+    tally.step("the tests of kazoo", |t| pytest(&beside(t, member), &args));
+}
+
+/// The plugin prints the totals.
+fn pytest(t: &Runner, args: &[&str]) -> Outcome {
+    let Some(pytest) = tools::kazoo(&Runner::default()) else { return missing() };
+    t.command(&pytest, &[&["-q", "--disable-warnings", "-p", "no:cacheprovider", "-p", "kazoo_plugin"], args].concat())
 }
 
 fn beside(t: &Runner, member: &str) -> Runner {
