@@ -39,7 +39,7 @@ const REFUSED: [(&str, &[&str], &str); 10] = [
     ),
     ("DigestAuthenticationProvider.enabled", &["true"], "digest logins cannot be turned off"),
     ("DigestAuthenticationProvider.digestAlg", &["SHA1", "SHA-1"], "digests always use SHA1"),
-    ("audit.enable", &["false"], "the audit log does not record the requests of ZooKeeper's clients"),
+    ("audit.enable", &["false"], "remove this key, and pass --audit-log FILE after the name of this file"),
     (
         "ssl.crl ssl.ocsp ssl.quorum.crl ssl.quorum.ocsp",
         &["false"],
