@@ -225,7 +225,7 @@ def test_no_event_is_lost_wherever_the_connection_is_cut(start):
         reader.send(*[exists("/")] * 5)
         waiting = paths
         for attempt in range(3):
-            # The last connection takes all answers. Before that, the rest is lost with the connection.
+            # The frames that are not read are lost with the connection.
             for _ in range(rng.randrange(min(5, len(waiting) + 1)) if attempt == 0 else len(waiting[::8])):
                 reader.next()
             waiting = [path for path in waiting if (CHANGED, path) not in reader.events]

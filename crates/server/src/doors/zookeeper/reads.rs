@@ -176,7 +176,7 @@ impl Reads {
         out: &mut Vec<u8>,
     ) {
         for (path, missed) in watches {
-            // As in ZooKeeper, the ACL does not matter here: a client may log in after this request.
+            // As in ZooKeeper, the ACL does not matter: a client may log in after this request.
             let (kind, zxid) = match (self.node(view, path, 0), missed) {
                 (Ok(node), Missed::Creation) => (EventKind::Created, node.created.0 as i64),
                 (Ok(node), Missed::Data) if node.changed.0 > seen => (EventKind::DataChanged, node.changed.0 as i64),
