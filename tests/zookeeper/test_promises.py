@@ -153,9 +153,8 @@ def figure(member, name):
     return int(re.search(rf"zk_{name}\t(\d+)", ask(member.port, b"mntr").decode())[1])
 
 
-def tenure(member, *words):
-    command = [os.environ["TENURE"], *words, "--data-dir", f"{member.folder}/{member.name}"]
-    subprocess.run(command, cwd=member.folder, check=True, stdout=subprocess.DEVNULL)
+def tenure(member, words):
+    subprocess.run([os.environ["TENURE"], *words.split()], cwd=member.folder, check=True, stdout=subprocess.DEVNULL)
 
 
 def freeze(member):
@@ -282,6 +281,36 @@ def test_a_session_lives_for_its_timeout_after_the_last_request_or_connect(start
         assert kind == DELETED and 5.99 < time.monotonic() - last[path] < 20, path
     busy.assert_closed()
     assert Client(member, busy).timeout == 0
+
+
+def test_a_clock_that_jumps_ends_no_session_early_or_late(start, tmp_path, monkeypatch):
+    clock = tmp_path / "clock"
+    clock.write_text("+0")
+    with monkeypatch.context() as faked:
+        faked.setenv("LD_PRELOAD", f"/usr/lib/{os.uname().machine}-linux-gnu/faketime/libfaketime.so.1")
+        faked.setenv("FAKETIME_TIMESTAMP_FILE", str(clock))
+        faked.setenv("FAKETIME_NO_CACHE", "1")
+        faked.setenv("FAKETIME_DONT_FAKE_MONOTONIC", "1")
+        member = start()[0]
+    # The library would leave these behind when the member is killed.
+    for name in ("faketime_shm_", "sem.faketime_sem_"):
+        with contextlib.suppress(FileNotFoundError):
+            os.remove(f"/dev/shm/{name}{member.process.pid}")
+    watcher, silent, began = Client(member), Client(member, timeout=8_000), time.monotonic()
+    silent.must(create("/a", flags=EPHEMERAL))
+    watcher.must(exists("/a", watch=True))
+
+    def is_ahead():
+        status = urllib.request.urlopen(f"http://127.0.0.1:{member.native}/v1/status")
+        return int(json.load(status)["unix_ms"]) / 1_000 > time.time() + 3_000
+
+    for offset in ("+1h", "-1h"):
+        (tmp_path / "next").write_text(offset)
+        (tmp_path / "next").replace(clock)
+        until(lambda: is_ahead() == (offset == "+1h"))
+        watcher.must(PING, put("/"))
+    until(lambda: watcher.call(PING) == 0 and watcher.events)
+    assert 8 < time.monotonic() - began < 30
 
 
 def test_a_client_that_comes_from_another_cluster_hears_expired(start):
@@ -548,7 +577,7 @@ def test_certificates_users_and_the_audit_log_apply_to_this_port(tmp_path):
         member.run()
         until(is_up)
         for name in ("root", "app", "stranger"):
-            tenure(member, "certs", "client", name)
+            tenure(member, f"certs client {name} --data-dir {member.name}")
         for without_certificate in (None, tls()):
             with pytest.raises(CLOSED):
                 Client(member, tls=without_certificate)
@@ -559,9 +588,10 @@ def test_certificates_users_and_the_audit_log_apply_to_this_port(tmp_path):
             "role add app",
             "role grant app read,write nodes --prefix /app",
             "user add app --no-password --role app",
+            "access enable --observe",
             "access enable",
         ):
-            tenure(member, *f"{words} --cacert ca.crt --cert root.crt --key root.key".split())
+            tenure(member, f"{words} --endpoints 127.0.0.1:{member.native} --cacert ca.crt --cert root.crt --key root.key")
         with pytest.raises(CLOSED):
             Client(member, tls=tls("stranger"))
         app = Client(member, tls=tls("app"))
