@@ -23,6 +23,8 @@ const THINGS = Object.assign({}, ...Object.values(PLACES).map(place => place.thi
 /** Time between two reads of a view: after a change, and without one. */
 const SOON = 1_000;
 const LATER = 3_000;
+/** One slow answer must not leave old data on the page for minutes. */
+const REST_MAX = 15_000;
 /** Time between two updates of the numbers in the navigation. */
 const MARKS = 15_000;
 
@@ -95,7 +97,7 @@ class Pane {
     if (turn !== this.turn) return;
     this.busy = false;
     this.readAt = performance.now();
-    this.rest = 10 * (this.readAt - began);
+    this.rest = Math.min(10 * (this.readAt - began), REST_MAX);
   }
 
   /** The drawn view. It can fail if the page is older than the member, or has a bug. */
