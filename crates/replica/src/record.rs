@@ -235,7 +235,8 @@ impl Header {
         let (format, _, len, crc) = (head.get_u16_le(), head.get_u16_le(), head.get_u32_le(), head.get_u32_le());
         // The length may be wrong, for example in a file of our magic and zeros.
         let body = bytes.get(20..len as usize).filter(|_| len as usize <= HEADER_BYTES);
-        match body.filter(|body| crc32c::crc32c(body) == crc) {
+        // The checksum includes the format, or a torn write could look like a newer release.
+        match body.filter(|body| crc32c::crc32c(body) ^ u32::from(format ^ FORMAT) == crc) {
             Some(_) if format != FORMAT => Err(format),
             body => Ok(body.and_then(Self::take)),
         }
@@ -345,8 +346,8 @@ mod tests {
                 .replace(char::is_whitespace, "")
         );
         assert_eq!(Header::decode(&bytes), Ok(Some(header)));
-        // The version is distinguished from damage, and the two bytes after it are reserved.
-        for bit in (0..139 * 8).filter(|b| !(64..96).contains(b)) {
+        // The two bytes after the format are reserved.
+        for bit in (0..139 * 8).filter(|b| !(80..96).contains(b)) {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
             assert_eq!(Header::decode(&flipped), Ok(None), "bit {bit}");
@@ -355,6 +356,7 @@ mod tests {
         assert_eq!(Header::decode(&zeros), Ok(None), "magic, version and nothing else");
         let mut newer = bytes;
         newer[8] = 2;
+        newer[16] ^= 2 ^ 1;
         assert_eq!(Header::decode(&newer), Err(2));
     }
 }

@@ -543,7 +543,8 @@ fn folders_of_others_are_refused() {
     let newer = segments(&data).pop().unwrap();
     let whole = fs::read(&newer).unwrap();
     let mut bytes = whole.clone();
-    bytes[8] = 2;
+    // The checksum includes the format.
+    (bytes[8], bytes[16]) = (2, bytes[16] ^ 2 ^ 1);
     fs::write(&newer, bytes).unwrap();
     check_refused(&data, &[], &["another format", "log-", "format 2"]);
     // The file has the right magic bytes, but an invalid header.
