@@ -6,7 +6,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::{Instant, SystemTime, UNIX_EPOCH};
+use std::time::Instant;
 use tenure_sim::trace::Counts;
 use tenure_sim::world::{self, Options};
 use tenure_sim::{fuzz, liars, lists};
@@ -55,7 +55,7 @@ enum Case {
     Tree,
 }
 
-/// How many seeds CI runs: always the same ones, and new ones each time.
+/// How many seeds CI runs: always the same ones, and new ones after each change of the project.
 const CI: [(Case, u64, u64); 8] = [
     (Case::Member, 500, 150),
     (Case::Crash, 250, 0),
@@ -98,7 +98,7 @@ impl Case {
             Ok(_) => "it took too long".to_owned(),
             Err(why) => shortened(&why.replace('\n', " | ")),
         };
-        let (commit, name) = (commit(), self.name());
+        let (commit, name) = (git_hash("HEAD"), self.name());
         println!(
             "FAILED seed {seed} commit {commit}: {why}; again: cargo run -p tenure-sim -- {name} --seed {seed} --trace"
         );
@@ -119,8 +119,9 @@ fn shortened(why: &str) -> String {
     }
 }
 
-fn commit() -> String {
-    let out = std::process::Command::new("git").args(["rev-parse", "--short=12", "HEAD"]).output();
+/// The start of the hash of a git object.
+fn git_hash(object: &str) -> String {
+    let out = std::process::Command::new("git").args(["rev-parse", "--short=12", object]).output();
     out.map_or_else(|_| "unknown".to_owned(), |out| String::from_utf8_lossy(&out.stdout).trim().to_owned())
 }
 
@@ -164,7 +165,8 @@ fn main() -> ExitCode {
         std::panic::set_hook(Box::new(|_| {}));
     }
     let (mut tally, began) = (Tally::default(), Instant::now());
-    let fresh = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |d| d.as_secs()) * 1_000;
+    // The same files get the same seeds, so a second run has the same result.
+    let fresh = u64::from_str_radix(&git_hash("HEAD^{tree}"), 16).unwrap_or(1 << 48);
     for (one, always, new) in CI.into_iter().filter(|(one, ..)| case == Case::Ci || *one == case) {
         match (seed, seeds) {
             (Some(seed), _) => tally.run(one, seed..seed + 1, trace),
