@@ -107,7 +107,8 @@ describe("recipes", { concurrency: true }, () => {
     await eve.says("done");
     bob.kill("SIGCONT");
     assert.equal(await bob.ended, 1);
-    assert.match(bob.out, /LostError/);
+    // If he was frozen in the middle of a write, the server refuses it before he notices the loss.
+    assert.match(bob.out, /LostError|FencedError/);
     assert.equal((await client.get("report"))?.value, "made by eve");
     const stopped = new Program("nightly-job", "dan");
     await stopped.says("making");
@@ -235,7 +236,8 @@ describe("recipes", { concurrency: true }, () => {
     await until("her plan", async () => (await client.get("plan"))?.value === "made by eve");
     bob.kill("SIGCONT");
     assert.equal(await bob.ended, 1);
-    assert.match(bob.out, /LostError/);
+    // If he was frozen in the middle of a write, the server refuses it before he notices the loss.
+    assert.match(bob.out, /LostError|FencedError/);
     eve.kill("SIGTERM");
     assert.equal(await eve.ended, 0, eve.out);
     assert.deepEqual(lines("leaders.log"), ["ann leads", "bob leads", "eve leads"]);
