@@ -36,7 +36,8 @@ def beside(client, request, limit):
 
 def plant(client, count):
     paths = [f"/cluster/segments/segment-{n:05}" for n in range(count)]
-    client.must(create("/cluster"), create("/cluster/segments"), multi(create(path, bytes(30)) for path in paths))
+    client.must(create("/cluster"), create("/cluster/segments"))
+    client.must(*[multi(create(path, bytes(30)) for path in paths[at:at + 1_000]) for at in range(0, count, 1_000)])
     return paths
 
 
