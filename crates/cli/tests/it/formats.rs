@@ -9,7 +9,8 @@ const SCRIPT: &str = include_str!("formats.txt");
 
 #[test]
 fn every_answer_comes_in_every_format() {
-    let server = Server::start(&[]);
+    // Passwords are hashed with low priority, which takes too long on a busy machine.
+    let server = Server::start(&["--bcrypt-cost=4"]);
     std::thread::scope(|scope| {
         for format in ["table", "json", "yaml", "jsonl", "name"] {
             let server = &server;
