@@ -246,7 +246,8 @@ fn v6_a_command_can_ask_a_question() {
 fn v6_ctrl_c_ends_a_command_that_has_asked() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
-    let line = format!("{TENURE} lock l -- sh -c 'read one; echo x > up; sleep 600'");
+    // Only built-in commands follow the file: dash misses a SIGINT that comes while it forks.
+    let line = format!("{TENURE} lock l -- sh -c 'read one; echo x > up; read two'");
     let (mut terminal, mut keys) = type_into(&run, &line, "a\n");
     run.await_file("up");
     keys.write_all(b"\x03").unwrap();
