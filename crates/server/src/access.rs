@@ -96,6 +96,25 @@ pub(crate) enum Unknown {
     Failed(Failure),
 }
 
+impl Unknown {
+    /// The sentence for the caller.
+    pub(crate) fn why(&self) -> &str {
+        match self {
+            Self::Stranger => {
+                "this member only serves other machines when access control is on: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure"
+            }
+            Self::Token => "this token is not valid, or it has expired: log in again",
+            Self::Password => "the name or the password is wrong",
+            Self::Busy => "too many logins at once: try again later",
+            Self::NoSigner => {
+                "this member can only check tokens, because --auth-token has no priv-key: get one from their issuer"
+            }
+            Self::Refused(refusal) => &refusal.why,
+            Self::Failed(_) => "this member cannot check the caller now",
+        }
+    }
+}
+
 /// What a call needs that the state machine does not check.
 #[derive(Clone, Copy)]
 enum Need {

@@ -133,12 +133,10 @@ pub(crate) fn etcd_watch_denied(refusal: &tenure_machine::Refusal) -> String {
     format!("rpc error: code = {:?} desc = {}", status.code, status.message)
 }
 
-const STRANGER: &str = "this member only serves other machines when access control is on: run `tenure access enable` on its own machine, or start it with --client-cert-auth or --insecure";
-
 /// The etcd error for a caller that was not admitted.
 pub(crate) fn etcd_unknown(unknown: Unknown) -> Status {
     match unknown {
-        Unknown::Stranger => Status::new(Code::Unauthenticated, STRANGER),
+        Unknown::Stranger => Status::new(Code::Unauthenticated, unknown.why()),
         Unknown::Token => INVALID_AUTH_TOKEN.into(),
         Unknown::Password => AUTH_FAILED.into(),
         Unknown::Busy => TOO_MANY_REQUESTS.into(),
@@ -151,20 +149,11 @@ pub(crate) fn etcd_unknown(unknown: Unknown) -> Status {
 
 /// The native error for a caller that was not admitted.
 pub(crate) fn native_unknown(unknown: Unknown) -> v1::Error {
-    let unknown_caller = |why: &str| error("UNAUTHENTICATED", why.to_owned(), Kind::Change);
+    let with_code = |code| error(code, unknown.why().to_owned(), Kind::Change);
     match unknown {
-        Unknown::Stranger => unknown_caller(STRANGER),
-        Unknown::Token => unknown_caller("this token is not valid, or it has expired: log in again"),
-        Unknown::Password => unknown_caller("the name or the password is wrong"),
-        Unknown::Busy => {
-            let why = "too many logins at once: try again later";
-            v1::Error { retry_after_ms: 2_000, ..error("RATE_LIMITED", why.to_owned(), Kind::Change) }
-        }
-        Unknown::NoSigner => {
-            let why =
-                "this member can only check tokens, because --auth-token has no priv-key: get one from their issuer";
-            error("CONFLICT", why.to_owned(), Kind::Change)
-        }
+        Unknown::Stranger | Unknown::Token | Unknown::Password => with_code("UNAUTHENTICATED"),
+        Unknown::Busy => v1::Error { retry_after_ms: 2_000, ..with_code("RATE_LIMITED") },
+        Unknown::NoSigner => with_code("CONFLICT"),
         // Its facts have no ages.
         Unknown::Refused(refusal) => native_rejection(&refusal.into(), Kind::Change, LogTime(0)),
         Unknown::Failed(failure) => native_failure(&failure, Kind::Read),

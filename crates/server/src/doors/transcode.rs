@@ -16,10 +16,9 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, StatusCode};
-use http_body_util::BodyExt;
 use prost::Message as _;
 use prost_reflect::{
     DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, ReflectMessage, SerializeOptions, Value,
@@ -29,7 +28,7 @@ use serde::Serialize as _;
 use self::problem::{problem_response, problem_response_as};
 use self::stream::{Requests, stream_response};
 use crate::call::{Answer, Call, Code, Face, Method, Status, UnaryFn, hold_arriving, too_slow, unanswered};
-use crate::doors::http::body::{Body, full, percent_decode};
+use crate::doors::http::body::{Body, full, percent_decode, read_whole};
 use crate::doors::http::{App, FrontError};
 use crate::doors::json::{self, Json};
 use crate::front::Peer;
@@ -356,26 +355,13 @@ async fn run(
 }
 
 async fn read_body(
-    mut body: Body,
+    body: Body,
     message_bytes_max: usize,
     share: &Arc<Share>,
     held: &mut Option<Held>,
 ) -> Result<Bytes, Status> {
     let max = message_bytes_max * JSON_FACTOR;
-    let mut read = BytesMut::new();
-    while let Some(frame) = body.frame().await {
-        let frame = frame.map_err(|error| Status::new(Code::Cancelled, format!("reading the body failed: {error}")))?;
-        let Ok(data) = frame.into_data() else { continue };
-        if read.len() + data.len() > max {
-            return Err(too_large(read.len() + data.len(), max));
-        }
-        if read.is_empty() && http_body::Body::is_end_stream(&body) {
-            return Ok(data);
-        }
-        read.extend_from_slice(&data);
-        hold_arriving(held, share, read.len())?;
-    }
-    Ok(read.freeze())
+    read_whole(body, max, share, held).await?.map_err(|len| too_large(len, max))
 }
 
 /// The response to a request that did not arrive in time.

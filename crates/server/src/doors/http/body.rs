@@ -11,7 +11,8 @@ use http_body::Frame;
 use http_body_util::BodyExt;
 use http_body_util::combinators::UnsyncBoxBody;
 
-use crate::limits::account::Share;
+use crate::call::{Code, Status, hold_arriving};
+use crate::limits::account::{Held, Share};
 use crate::limits::unread::Given;
 use crate::limits::untaken::{Counted, Untaken};
 
@@ -31,6 +32,30 @@ pub(crate) fn plain(status: StatusCode, text: impl Into<bytes::Bytes>) -> Respon
     headers.insert(header::CONTENT_TYPE, header::HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, header::HeaderValue::from_static("nosniff"));
     response
+}
+
+/// Reads a body, and counts its memory in `held`. The inner error is the size at which it was found
+/// to be larger than `max`.
+pub(crate) async fn read_whole(
+    mut body: Body,
+    max: usize,
+    share: &Arc<Share>,
+    held: &mut Option<Held>,
+) -> Result<Result<Bytes, usize>, Status> {
+    let mut read = bytes::BytesMut::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(|error| Status::new(Code::Cancelled, format!("reading the body failed: {error}")))?;
+        let Ok(data) = frame.into_data() else { continue };
+        if read.len() + data.len() > max {
+            return Ok(Err(read.len() + data.len()));
+        }
+        if read.is_empty() && http_body::Body::is_end_stream(&body) {
+            return Ok(Ok(data));
+        }
+        read.extend_from_slice(&data);
+        hold_arriving(held, share, read.len())?;
+    }
+    Ok(Ok(read.freeze()))
 }
 
 /// Replaces `%XX` by its byte, and keeps invalid escapes unchanged.
