@@ -254,10 +254,7 @@ impl Machine {
         }
         for _ in 0..DUE_PER_ENTRY {
             let Some(key) = self.objects.first_due(self.stamp, self.age(), self.wall) else { return };
-            self.system_commit(out, |commit| {
-                commit.object_due(&key);
-                Ok(())
-            });
+            self.system_commit(out, |commit| commit.object_due(&key));
         }
     }
 
@@ -465,6 +462,7 @@ impl Commit<'_> {
             }
             Op::TreeConnect { session, secret, seen } => self.tree_connect(*session, *secret, *seen),
             Op::Tree(write) => self.tree_write(write),
+            Op::Consul(write) => self.consul_write(write),
             Op::Explain => self.explain(),
             Op::Require(condition) => self.require(condition),
             Op::Call(asked) => self.call(asked),

@@ -10,11 +10,10 @@ use crate::entry::record::{Meta, Record};
 use crate::entry::refusal::text;
 use crate::entry::reply::{Applied, Change, Failed, OpReply, Rejection, Reply, SessionEvent, TxnReply};
 use crate::entry::request_id::RequestId;
-use crate::entry::tree::Node;
 use crate::state::Machine;
 use crate::tables::locks::{HoldKey, Lock, LockHold, Shape};
 use crate::tables::objects;
-use crate::tables::schema::{LOCKS, LockEvent, Object, ObjectKey, Stored, is_watched, kind_of};
+use crate::tables::schema::{LOCKS, LockEvent, Object, ObjectKey, Stored, has_history, is_watched, kind_of};
 use crate::tables::sessions::{Session, SessionFacts};
 use crate::tables::waits::{Waiter, WaiterNumber, Wanted};
 use crate::types::*;
@@ -167,8 +166,7 @@ impl<'a> Commit<'a> {
         let ring_max = m.limit(Limit::RingChanges);
         for change in &out.changes[self.changes_before..] {
             m.sums.change(change);
-            // Clients of the tree never ask for history.
-            if change.record.key()[0] == Space::Native as u8 && kind_of(change.record.key()) != Some(Node::KIND) {
+            if change.record.key()[0] == Space::Native as u8 && kind_of(change.record.key()).is_some_and(has_history) {
                 m.ring_of(change.record.key()).push(change.clone(), ring_max);
             }
         }

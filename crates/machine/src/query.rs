@@ -13,9 +13,11 @@ use tenure_wire::tenure::v1;
 use crate::entry::check;
 use crate::entry::codec::MAX_DEPTH;
 use crate::entry::command::{MemberRole, Op, Range, Ticket, Txn};
+use crate::entry::consul;
 use crate::entry::record::Record;
 use crate::entry::reply::{Holder, MemberRecord, OpReply, RangeReply, Rejection, Reply, TxnReply};
 use crate::entry::request_id::RequestId;
+use crate::rules::access::checks::Asker;
 use crate::rules::conditions::Branch;
 use crate::state::{LockCounts, Machine, Memory, MemoryLimits};
 use crate::tables::keys::ChangeSlice;
@@ -355,6 +357,12 @@ impl Machine {
         found.map(|(key, object)| (key.name().into(), object)).collect()
     }
 
+    /// Runs a transaction of Consul whose operations only read.
+    pub fn read_consul_txn(&self, asker: Asker<'_>, ops: &[consul::Op]) -> Result<Vec<consul::Row>, Rejection> {
+        self.caller(asker, NamespaceId::DEFAULT).consul_ops(ops)?;
+        self.consul_read_txn(ops)
+    }
+
     /// The number of things in the state.
     pub fn counts(&self) -> Counts {
         let keys = self.keys.memory();
@@ -461,6 +469,7 @@ impl Machine {
             Op::Call(asked) => !asked.call.adds_nothing(self, namespace),
             Op::Put(_) | Op::SessionCreate(_) | Op::Tick(_) => true,
             Op::Tree(write) => write.growth() > 0,
+            Op::Consul(write) => write.growth() > 0,
             _ => false,
         };
         !branch.ops.iter().any(adds) && branch.nested.iter().all(|branch| self.branch_adds_nothing(namespace, branch))
@@ -562,6 +571,7 @@ impl Machine {
             Op::Put(p) => THING + (2 * p.key.as_bytes().len() + p.value.len()) as u64,
             Op::SessionCreate(create) => create.growth(),
             Op::Tree(write) => write.growth(),
+            Op::Consul(write) => write.growth(),
             Op::Call(asked) => asked.call.growth() + self.scheduled_growth(namespace, op),
             Op::Tick(_) => self.scheduled_growth(namespace, op),
             Op::Txn(sub) => self.ops_growth(namespace, &sub.then).max(self.ops_growth(namespace, &sub.otherwise)),

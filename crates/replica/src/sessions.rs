@@ -29,7 +29,7 @@
 
 use crate::peer::RenewalReply;
 use std::collections::{BTreeMap, BTreeSet};
-use tenure_machine::{Op, SessionEvent, SessionId, SessionToken, Term, Ticket};
+use tenure_machine::{ENDLESS_MS, Op, SessionEvent, SessionId, SessionToken, Term, Ticket};
 
 /// How often the remaining time of a session is written to the log, if its time to live is longer.
 pub(crate) const CHECKPOINT_EVERY_MS: u64 = 300_000;
@@ -76,7 +76,7 @@ impl Deadlines {
     pub(crate) fn start(&mut self, now: u64, id: SessionId, token: SessionToken, ttl_ms: u64, checkpoint: Option<u64>) {
         let left = checkpoint.map_or(ttl_ms, |c| c.min(ttl_ms));
         let deadline = now.saturating_add(left);
-        let checkpoint_at = if left > CHECKPOINT_EVERY_MS { now + CHECKPOINT_EVERY_MS } else { u64::MAX };
+        let checkpoint_at = next_checkpoint(now, left);
         let check_at = deadline.min(checkpoint_at);
         let state = if checkpoint.is_some() { State::Checkpointed } else { State::Live };
         let session = Session { token, ttl_ms, deadline, check_at, checkpoint_at, state, waiting: Vec::new() };
@@ -215,8 +215,13 @@ impl Session {
         let deadline = now.saturating_add(self.ttl_ms);
         assert!(deadline >= self.deadline, "a renewal would move a deadline back from {} to {deadline}", self.deadline);
         self.deadline = deadline;
-        self.checkpoint_at = if self.ttl_ms > CHECKPOINT_EVERY_MS { now + CHECKPOINT_EVERY_MS } else { u64::MAX };
+        self.checkpoint_at = next_checkpoint(now, self.ttl_ms);
     }
+}
+
+/// Short sessions need no checkpoint, and neither do endless ones.
+fn next_checkpoint(now: u64, left_ms: u64) -> u64 {
+    if left_ms > CHECKPOINT_EVERY_MS && left_ms < ENDLESS_MS { now + CHECKPOINT_EVERY_MS } else { u64::MAX }
 }
 
 #[cfg(test)]

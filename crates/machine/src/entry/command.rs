@@ -6,6 +6,7 @@
 use crate::entry::calls::{Call, Framed};
 use crate::entry::codec::{self, DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
+use crate::entry::consul;
 use crate::entry::request_id::RequestId;
 use crate::entry::tree::TreeWrite;
 use crate::types::*;
@@ -14,6 +15,8 @@ use tenure_wire::tenure::v1::{self, Health};
 
 /// The principal of members' own work. No user can have this name.
 pub const SYSTEM: &str = "\0";
+/// The time to live of a session that never expires.
+pub const ENDLESS_MS: u64 = 1 << 50;
 /// The format version of an encoded batch.
 const BATCH_FORMAT: u8 = 1;
 
@@ -371,6 +374,8 @@ coded_enum! {
             seen: Revision,
         } = 20,
         Tree(Box<TreeWrite>) = 21,
+        /// A write of Consul's clients. It must be the only operation.
+        Consul(consul::Write) = 22,
 
         /// Returns the compare that failed. Only as the first operation of a second list.
         Explain = 48,

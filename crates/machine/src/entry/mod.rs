@@ -5,6 +5,7 @@ pub(crate) mod check;
 pub(crate) mod codec;
 pub(crate) mod coded;
 pub(crate) mod command;
+pub mod consul;
 pub(crate) mod record;
 pub(crate) mod refusal;
 pub(crate) mod reply;

@@ -5,6 +5,7 @@ use crate::entry::calls::Answer;
 use crate::entry::codec::{DecodeError, Reader, Write as _};
 use crate::entry::coded::{Coded, coded_enum, coded_struct, decode_all};
 use crate::entry::command::{MemberRole, Ticket};
+use crate::entry::consul;
 use crate::entry::record::Record;
 use crate::entry::refusal::{Refusal, text};
 use crate::entry::tree::TreeReply;
@@ -80,6 +81,7 @@ coded_enum! {
         } = 16,
         SessionEnded = 17,
         Tree(TreeReply) = 18,
+        Consul(consul::Reply) = 19,
         /// The compare that failed.
         Failed(Box<Failed>) = 48,
         /// The answer to a call of the native API: the message of its reply.

@@ -4,6 +4,8 @@
 //! `schema.rs` declares when that is.
 
 use crate::commit::Commit;
+use crate::entry::consul::{CatalogCheck, CatalogNode, LockDelay, NodeSession, Pair};
+use crate::entry::refusal::text;
 use crate::entry::reply::Rejection;
 use crate::entry::tree::Node;
 use crate::tables::schema::{
@@ -14,29 +16,38 @@ use crate::tables::schema::{
 impl Commit<'_> {
     /// The deadline, the age or the time of day of an object has come. Afterwards the object must
     /// have another one, or be gone.
-    pub(crate) fn object_due(&mut self, key: &ObjectKey) {
+    pub(crate) fn object_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
+            CatalogCheck::KIND => self.check_due(key)?,
+            CatalogNode::KIND => self.remove_node(&text(key.name()))?,
             Hold::KIND => self.hold_due(key),
             IdempotencyRecord::KIND => self.idempotency_record_due(key),
             Instance::KIND => self.evict_instance(key),
             Job::KIND => self.job_due(key),
+            LockDelay::KIND => self.set_object_silently(key, None),
             LockEvents::KIND => self.lock_events_due(key),
             Node::KIND => self.delete_node(key),
+            Pair::KIND => self.pair_due(key),
             Pulse::KIND => self.heartbeat_missed(key),
             Queue::KIND => self.breaker_closes(key),
             Service::KIND => self.remove_object(key),
             _ => panic!("{key:?} has a deadline, but no rule for it"),
         }
+        Ok(())
     }
 
     /// The session on which an object depends has ended.
-    pub(crate) fn session_of_object_ended(&mut self, key: &ObjectKey) {
+    pub(crate) fn session_of_object_ended(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
         match key.kind() {
+            CatalogNode::KIND => self.agent_gone(key)?,
             Hold::KIND => self.give_back(key, HoldState::Cancelled),
             Instance::KIND => self.session_of_instance_ended(key),
             Node::KIND => self.delete_node(key),
+            NodeSession::KIND => self.node_session_ended(key),
+            Pair::KIND => self.holder_of_pair_ended(key),
             _ => panic!("{key:?} depends on a session, but has no rule for its end"),
         }
+        Ok(())
     }
 
     /// A waiter has timed out or lost its session. It may have blocked others, who are served now.
@@ -55,6 +66,7 @@ impl Commit<'_> {
         match key.kind() {
             IdempotencyRecord::KIND => self.drop_idempotency_result(key),
             LockEvents::KIND => self.drop_lock_events(key),
+            Pair::KIND => self.pair_due(key),
             _ => self.set_object_silently(key, None),
         }
     }

@@ -8,6 +8,7 @@ pub(crate) mod budget;
 pub(crate) mod calls;
 pub(crate) mod conditions;
 pub(crate) mod configs;
+pub(crate) mod consul;
 pub(crate) mod counters;
 pub(crate) mod idempotency;
 pub(crate) mod keys;

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::commit::{Commit, tombstone};
 use crate::entry::command::{Limit, OnExpire, SessionCreate, SessionFace};
+use crate::entry::consul::Uuid;
 use crate::entry::refusal::{Refusal, ensure};
 use crate::entry::reply::{Change, OpReply, Rejection, SessionEvent, name};
 use crate::tables::schema::LOCKS;
@@ -79,7 +80,7 @@ impl Commit<'_> {
             (None, None) => Err(Rejection::SessionNotFound { session: id }),
             (live, Some(token)) if live != Some(token) => Err(Rejection::SessionExpired { session: id }),
             _ => {
-                self.end(id)?;
+                self.end_session(id)?;
                 Ok(OpReply::SessionEnded)
             }
         }
@@ -95,7 +96,7 @@ impl Commit<'_> {
             self.out.sessions.push(SessionEvent::ExpiryDropped { id, token });
             return Ok(OpReply::Done);
         }
-        self.end(id)?;
+        self.end_session(id)?;
         Ok(OpReply::SessionEnded)
     }
 
@@ -113,7 +114,7 @@ impl Commit<'_> {
     }
 
     /// Ends a live session with its waits, its keys, its locks and its objects.
-    fn end(&mut self, id: SessionId) -> Result<(), Rejection> {
+    pub(crate) fn end_session(&mut self, id: SessionId) -> Result<(), Rejection> {
         let Some(session) = self.m.sessions.get(id).cloned() else { return Ok(()) };
         // Waits end first, so that the session's locks are not granted to its own waits.
         let mut left = BTreeSet::new();
@@ -133,7 +134,7 @@ impl Commit<'_> {
         let (locks, others): (Vec<_>, Vec<_>) = left.into_iter().partition(|key| key.kind() == LOCKS);
         self.serve(dropped.into_iter().chain(locks))?;
         for object in self.m.objects.of_session(id) {
-            self.session_of_object_ended(&object);
+            self.session_of_object_ended(&object)?;
         }
         for key in others {
             self.waiter_gone(&key)?;
@@ -179,6 +180,10 @@ impl Commit<'_> {
     ) -> Result<SessionId, Rejection> {
         let Some(create) = create else {
             let session = self.live_session(id)?;
+            // Many of these can end in one commit, which can grant a lock only once.
+            if session.facts.create.alias.is_some_and(|bytes| Uuid { bytes }.session() == id) {
+                return Err(Rejection::invalid("a session of Consul's API can only lock keys of that API"));
+            }
             if session.is_native() {
                 self.check_things(id, locks)?;
             }

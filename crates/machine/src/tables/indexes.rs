@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::entry::consul::{CatalogCheck, NodeSession};
 use crate::entry::tree::Node;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
 use crate::tables::jobs::JobIndex;
@@ -14,6 +15,7 @@ use crate::types::*;
 #[derive(Default)]
 pub(crate) struct Indexes {
     pub(crate) access: AccessIndex,
+    pub(crate) catalog: CatalogIndex,
     pub(crate) instances: InstanceIndex,
     pub(crate) jobs: JobIndex,
     pub(crate) lock_events: LockEventIndex,
@@ -49,8 +51,48 @@ impl Indexes {
                 self.nodes += u64::from(new.is_some());
                 take_from(&mut self.nodes, u64::from(old.is_some()));
             }
+            CatalogCheck::KIND => {
+                self.catalog.checks += u64::from(new.is_some());
+                take_from(&mut self.catalog.checks, u64::from(old.is_some()));
+            }
+            NodeSession::KIND => self.catalog.note_session(both(old, new)),
+            Service::KIND => self.instances.note_service(key, new.is_some()),
             Schedule::KIND => self.schedules.note(key, both(old, new)),
             _ => {}
+        }
+    }
+}
+
+/// What Consul's clients share.
+#[derive(Default)]
+pub(crate) struct CatalogIndex {
+    pub(crate) checks: u64,
+    /// By the name of the node, in lower case.
+    pub(crate) sessions: BTreeMap<Box<str>, NodeSessions>,
+}
+
+#[derive(Default)]
+pub(crate) struct NodeSessions {
+    pub(crate) ids: BTreeSet<SessionId>,
+    /// How many of them have no TTL.
+    pub(crate) endless: u64,
+}
+
+impl CatalogIndex {
+    /// A session never changes: it only comes and goes.
+    fn note_session(&mut self, (old, new): (Option<&NodeSession>, Option<&NodeSession>)) {
+        let Some(session) = new.or(old) else { return };
+        let node: Box<str> = session.node.to_ascii_lowercase().into();
+        let (known, endless) = (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
+        if new.is_some() {
+            known.ids.insert(session.id.session());
+            known.endless += endless;
+            return;
+        }
+        known.ids.remove(&session.id.session());
+        take_from(&mut known.endless, endless);
+        if known.ids.is_empty() {
+            self.sessions.remove(&node);
         }
     }
 }
@@ -98,6 +140,9 @@ pub(crate) type HealthCounts = [u64; 5];
 pub(crate) struct InstanceIndex {
     /// By the key of the service.
     services: BTreeMap<ObjectKey, ServiceInstances>,
+    /// Services of the default namespace whose names have capitals, by their names in lower case.
+    /// DNS ignores case.
+    pub(crate) mixed_case: BTreeMap<Box<[u8]>, BTreeSet<ObjectKey>>,
     /// Instances that a member probes.
     pub(crate) probed: BTreeSet<ObjectKey>,
     /// Rises when one of them changes, for the task that runs the probes here. Not part of the
@@ -133,6 +178,19 @@ impl InstanceIndex {
             (false, true) => drop(self.probed.insert(key.clone())),
             (true, false) => drop(self.probed.remove(key)),
             _ => {}
+        }
+    }
+
+    fn note_service(&mut self, key: &ObjectKey, exists: bool) {
+        if key.namespace() != NamespaceId::DEFAULT || !key.name().iter().any(u8::is_ascii_uppercase) {
+            return;
+        }
+        let lower: Box<[u8]> = key.name().to_ascii_lowercase().into();
+        let known = self.mixed_case.entry(lower.clone()).or_default();
+        if exists {
+            known.insert(key.clone());
+        } else if known.remove(key) && known.is_empty() {
+            self.mixed_case.remove(&lower);
         }
     }
 

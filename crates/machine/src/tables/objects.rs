@@ -9,7 +9,7 @@ use crate::entry::coded::{Coded, decode_all, encoded};
 use crate::entry::record::{Meta, Record};
 use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::indexes::Indexes;
-use crate::tables::schema::{DropRank, LockEvent, LockEvents, Object, ObjectKey, Stored};
+use crate::tables::schema::{DropRank, LockEvent, LockEvents, Object, ObjectKey, Stored, is_signal};
 use crate::tables::snapmap::SnapMap;
 use crate::types::*;
 use std::collections::BTreeSet;
@@ -34,7 +34,7 @@ impl Object {
 pub(crate) fn record(key: &ObjectKey, object: Option<&Object>, at: Revision, index: u32) -> Record {
     let meta = Meta { tombstone: object.is_none(), mod_revision: at, index, ..Meta::default() };
     let mut value = Vec::new();
-    if let Some(object) = object {
+    if let Some(object) = object.filter(|_| !is_signal(key.kind())) {
         value.push(OBJECT_FORMAT);
         object.seen().write(&mut value);
     }
@@ -58,6 +58,10 @@ pub(crate) struct Objects {
 impl Objects {
     pub(crate) fn get<T: Stored>(&self, key: &ObjectKey) -> Option<&T> {
         T::of(self.table.get(key)?)
+    }
+
+    pub(crate) fn shared<T: Stored>(&self, key: &ObjectKey) -> Option<&Arc<T>> {
+        T::shared(self.table.get(key)?)
     }
 
     pub(crate) fn any(&self, key: &ObjectKey) -> Option<&Object> {
@@ -169,9 +173,19 @@ impl Objects {
         prefix: &'p [u8],
         from: Bound<&[u8]>,
     ) -> impl Iterator<Item = (&'a ObjectKey, &'a T)> + use<'a, 'p, T> {
+        self.list_shared::<T>(namespace, prefix, from).map(|(key, object)| (key, &**object))
+    }
+
+    /// The same for readers that keep the objects.
+    pub(crate) fn list_shared<'a, 'p, T: Stored + 'a>(
+        &'a self,
+        namespace: NamespaceId,
+        prefix: &'p [u8],
+        from: Bound<&[u8]>,
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Arc<T>)> + use<'a, 'p, T> {
         let all = self.table.range((ObjectKey::start(T::KIND, namespace, prefix, from), Bound::Unbounded));
         let ours = all.take_while(move |(key, _)| key.is_among(T::KIND, namespace, prefix));
-        ours.filter_map(|(key, object)| Some((key, T::of(object)?)))
+        ours.filter_map(|(key, object)| Some((key, T::shared(object)?)))
     }
 
     /// The first object of a rank in a namespace that can be dropped, at least in part.

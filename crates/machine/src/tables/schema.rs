@@ -19,8 +19,9 @@ pub use v1::Health;
 
 use crate::entry::codec::Write as _;
 use crate::entry::codec::{self, DecodeError, Reader};
-use crate::entry::coded::{Coded, coded_enum, coded_struct};
+use crate::entry::coded::{Coded, coded_enum, coded_struct, encoded};
 use crate::entry::command::JobId;
+use crate::entry::consul::{CatalogCheck, CatalogNode, CatalogService, Event, LockDelay, Marker, NodeSession, Pair};
 use crate::entry::reply::Holder;
 use crate::entry::tree::{AclEntry, Node};
 use crate::types::*;
@@ -39,6 +40,8 @@ enum Watched {
     /// They do, but it changes so often that it would drive the changes of all other kinds out of
     /// the ring. Busy kinds share a ring of their own.
     Busy,
+    /// They only learn that it has changed, and there is no history.
+    Signal,
 }
 
 /// Declares the kinds: the letter in keys, the number in encodings, and whether it is watched.
@@ -51,7 +54,7 @@ macro_rules! kinds {
         $(impl Stored for $kind {
             const KIND: u8 = $letter;
 
-            fn of(object: &Object) -> Option<&Self> {
+            fn shared(object: &Object) -> Option<&Arc<Self>> {
                 match object {
                     Object::$kind(it) => Some(it),
                     _ => None,
@@ -125,15 +128,33 @@ kinds! {
     Namespace = b'N', 24, No;
     Logouts = b'O', 25, No;
     Node = b'z', 26, Busy;
+    Pair = b'K', 27, Signal;
+    LockDelay = b'D', 28, No;
+    NodeSession = b'S', 29, No;
+    CatalogNode = b'H', 30, No;
+    CatalogService = b'I', 31, No;
+    CatalogCheck = b'C', 32, Signal;
+    Event = b'E', 33, Signal;
+    Marker = b'M', 34, Signal;
 }
 
 pub(crate) fn is_watched(kind: u8) -> bool {
     watched(kind) != Watched::No
 }
 
-/// Whether the changes of a kind have a ring of their own.
+/// Whether the changes of a kind stay out of the common ring, and out of watches of all kinds.
 pub fn is_busy(kind: u8) -> bool {
-    watched(kind) == Watched::Busy
+    matches!(watched(kind), Watched::Busy | Watched::Signal)
+}
+
+/// Whether the changes of a kind carry no object.
+pub(crate) fn is_signal(kind: u8) -> bool {
+    watched(kind) == Watched::Signal
+}
+
+/// Whether the changes of a kind are kept. Clients of the tree never ask for history.
+pub(crate) fn has_history(kind: u8) -> bool {
+    kind != Node::KIND && !is_signal(kind)
 }
 
 /// The kind letter of a key of the native space.
@@ -147,7 +168,11 @@ pub trait Stored: Sized {
     const KIND: u8;
 
     /// The object, if it is of this kind.
-    fn of(object: &Object) -> Option<&Self>;
+    fn shared(object: &Object) -> Option<&Arc<Self>>;
+
+    fn of(object: &Object) -> Option<&Self> {
+        Self::shared(object).map(Arc::as_ref)
+    }
 
     fn into_object(self) -> Object;
 }
@@ -709,6 +734,12 @@ pub(crate) fn service_key(instance: &ObjectKey) -> ObjectKey {
 impl Instance {
     pub fn health(&self) -> Health {
         if self.draining && self.checked != Health::Critical { Health::Draining } else { self.checked }
+    }
+
+    /// Whether it is the copy of a service in Consul's catalog. Every other instance has a session,
+    /// a check, or a time at which it leaves.
+    pub fn is_mirrored(&self) -> bool {
+        self.spec.session == 0 && self.spec.check.is_none() && self.leaves.is_none()
     }
 
     /// When it became critical, if it was up before.
@@ -1367,6 +1398,92 @@ impl Tracked for Node {
         Some(words.into_iter().chain(counts).fold(children, codec::mix))
     }
 }
+
+// ---- What Consul's clients share ----
+
+/// The memory of an object that consists of small texts.
+fn bytes_of_texts<T: Coded>(object: &T) -> u64 {
+    (size_of::<T>() + 2 * encoded(object).len()) as u64
+}
+
+impl Tracked for Pair {
+    fn bytes(&self) -> u64 {
+        (size_of::<Self>() + 16 + self.key.len() + self.value.len()) as u64
+    }
+
+    fn due_age(&self) -> Option<Age> {
+        self.until
+    }
+
+    fn session(&self) -> Option<SessionId> {
+        self.holder.map(|holder| holder.session())
+    }
+
+    fn droppable(&self) -> Option<(DropRank, LogTime)> {
+        self.is_deleted.then_some((DropRank::Record, LogTime(0)))
+    }
+
+    /// The value came with the entry.
+    fn digest(&self) -> Option<u64> {
+        let (holder, until) = (self.session().map_or(0, |id| id.0), self.until.map_or(0, |age| age.0));
+        let words = [self.flags, self.lock_index, holder, self.created.0, self.modified.0, until];
+        Some(words.into_iter().fold(self.value.len() as u64, codec::mix))
+    }
+}
+
+impl Tracked for LockDelay {
+    fn deadline(&self) -> Option<LogTime> {
+        Some(self.until)
+    }
+}
+
+impl Tracked for NodeSession {
+    fn bytes(&self) -> u64 {
+        bytes_of_texts(self)
+    }
+
+    fn session(&self) -> Option<SessionId> {
+        Some(self.id.session())
+    }
+}
+
+impl Tracked for CatalogNode {
+    fn bytes(&self) -> u64 {
+        bytes_of_texts(self)
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        self.leaves
+    }
+
+    fn session(&self) -> Option<SessionId> {
+        self.agent.as_ref().filter(|_| self.is_attached).map(|agent| agent.session.session())
+    }
+}
+
+impl Tracked for CatalogService {
+    fn bytes(&self) -> u64 {
+        bytes_of_texts(self)
+    }
+}
+
+impl Tracked for CatalogCheck {
+    fn bytes(&self) -> u64 {
+        bytes_of_texts(self)
+    }
+
+    fn deadline(&self) -> Option<LogTime> {
+        self.pulse.map(|(until, _)| until).into_iter().chain(self.leaves).min()
+    }
+}
+
+impl Tracked for Event {
+    fn bytes(&self) -> u64 {
+        bytes_of_texts(self)
+    }
+}
+
+impl Tracked for Marker {}
 
 // ---- Access control ----
 

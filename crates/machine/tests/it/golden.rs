@@ -77,6 +77,7 @@ fn ops() -> Vec<(&'static str, Op)> {
         ("session checkpoint", Op::SessionCheckpoint { session: SessionId(7), token: 4, remaining_ms: Some(200) }),
         ("tree connect", Op::TreeConnect { session: SessionId(7), secret: [6; 16], seen: Revision(9) }),
         ("tree", tree()),
+        ("consul", Op::Consul(consul::Write { ops: crate::consul::ops(), is_txn: true })),
         ("probed", Op::Probed(Box::new(probed))),
         ("tick", Op::Tick(Box::new(tick))),
         ("lock acquire", acquire.into()),
@@ -195,6 +196,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("session", ok(vec![OpReply::SessionCreated { id: SessionId(7), token: 2, ttl_ms: 9 }, OpReply::SessionEnded])),
         ("lock", ok(vec![Answer::LockAcquire(grant).into()])),
         ("tree", ok(vec![OpReply::Tree(TreeReply::Failed { at: 1, why: NodeError::NoNode })])),
+        ("consul", ok(vec![OpReply::Consul(consul::Reply::Done(vec![consul::Row::Count(300)]))])),
         ("done", ok(vec![OpReply::Done, OpReply::ResultNotRetained])),
         ("empty key", Err(Rejection::EmptyKey)),
         ("duplicate key", Err(Rejection::DuplicateKey)),
@@ -357,6 +359,8 @@ fn golden_bytes() {
     for (n, block) in snapshot(&mut machine, 1 << 20).iter().enumerate() {
         lines.push((format!("snapshot block {n}"), hex(block)));
     }
+    let blocks = snapshot(&mut crate::consul::Store::populated().machine, 1 << 20);
+    lines.push(("snapshot of what Consul's clients share".into(), hex(&blocks.concat())));
     let mut machine = with_members();
     lines.push(("checksum with members".into(), hex(&machine.checksum().to_le_bytes())));
     let blocks = snapshot(&mut machine, 1 << 20);

@@ -5,6 +5,7 @@
 mod access;
 mod budget;
 mod cluster;
+mod consul;
 mod deadlocks;
 mod golden;
 mod growth;

@@ -640,6 +640,7 @@ fn show_op(reply: &OpReply) -> String {
         OpReply::Call(answer) => native::answered(answer),
         OpReply::Ticked(ticked) => format!("{ticked:?}"),
         OpReply::Tree(reply) => format!("{reply:?}"),
+        OpReply::Consul(reply) => format!("{reply:?}"),
         OpReply::Put { prev: None } => "put".into(),
         OpReply::Put { prev: Some(prev) } => format!("put, was {}", show_record(prev)),
         OpReply::Delete { deleted, prev } => {

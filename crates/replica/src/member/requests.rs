@@ -486,6 +486,7 @@ fn ops_weight(ops: &[Op]) -> usize {
             Op::SessionCreate(create) => create.metadata.iter().map(|(k, v)| k.len() + v.len()).sum(),
             Op::Call(asked) => asked.call.encoded_len(),
             Op::Tree(write) => write.weight(),
+            Op::Consul(write) => write.weight(),
             _ => 0,
         }
     });
@@ -512,6 +513,7 @@ pub(super) fn passes_full_disk(txn: &Txn) -> bool {
         | Op::MemberRegister { .. } => true,
         Op::Explain | Op::Require(_) | Op::TreeConnect { .. } => true,
         Op::Tree(write) => write.growth() == 0,
+        Op::Consul(write) => write.growth() == 0,
         Op::Call(asked) => asked.call.only_settles(),
         _ => false,
     })

@@ -9,6 +9,7 @@ use tenure_wire::tenure::v1;
 use crate::entry::calls::Call;
 use crate::entry::check;
 use crate::entry::command::{Compare, CompareTarget, Condition, JobId, Limit, Op, Proof, SYSTEM, SessionFace, Txn};
+use crate::entry::consul::{self, AgentOp};
 use crate::entry::refusal::{Refusal, RefusalCode};
 use crate::entry::reply::Rejection;
 use crate::rules::access::rights::end_of_prefix;
@@ -191,6 +192,11 @@ impl Machine {
     /// Whether the session exists in this namespace.
     pub fn knows_session(&self, namespace: NamespaceId, session: SessionId) -> bool {
         self.session_in(namespace, session).is_some()
+    }
+
+    /// Whether a list of the default namespace shows this thing to the caller.
+    pub fn lists(&self, asker: Asker<'_>, kind: Kind, name: &str) -> bool {
+        self.caller(asker, NamespaceId::DEFAULT).sees(kind, name.as_bytes())
     }
 
     /// Whether the caller may read a record of the native space or the key space.
@@ -470,6 +476,7 @@ impl<'a> Caller<'a> {
                 let may = |path: &str| self.may(Kind::Nodes, Verb::Write, Names::One(path.as_bytes()));
                 write.changes.iter().try_for_each(|change| may(change.path()))
             }
+            Op::Consul(write) => self.consul_ops(&write.ops),
             Op::Explain => Ok(()),
             Op::Require(condition) => self.condition(condition),
             Op::Call(asked) => {
@@ -510,6 +517,66 @@ impl<'a> Caller<'a> {
             | Op::Checksum { .. }
             | Op::MemberRegister { .. }
             | Op::MemberSeen { .. } => self.is_root(),
+        }
+    }
+
+    /// Keys and events need rights on `keys`. Services and nodes need rights on `services`.
+    pub(crate) fn consul_ops(&self, ops: &[consul::Op]) -> Result<(), Refusal> {
+        self.logged_in()?;
+        ops.iter().try_for_each(|op| self.consul_op(op))
+    }
+
+    fn consul_op(&self, op: &consul::Op) -> Result<(), Refusal> {
+        use consul::Op;
+        let (m, verb) = (self.machine, if op.only_reads() { Verb::Read } else { Verb::Write });
+        let may = |name: &str| self.may(Kind::Services, verb, Names::One(name.as_bytes()));
+        // A thing that does not exist needs no right: the operation fails, or adds it.
+        let service = |node: &str, id: &str| match m.catalog_service(node, id) {
+            Some(service) => may(&service.spec.name),
+            None if id.is_empty() => may(node),
+            None => Ok(()),
+        };
+        let check =
+            |node: &str, id: &str| m.catalog_check(node, id).map_or(Ok(()), |it| service(node, &it.spec.service));
+        match op {
+            Op::Key(op) => {
+                let key = op.key.as_bytes();
+                self.may(Kind::Keys, verb, if op.verb.is_tree() { Names::Prefix(key) } else { Names::One(key) })?;
+                op.session.filter(|_| verb == Verb::Write).map_or(Ok(()), |id| self.session(id.session()))
+            }
+            Op::Node { verb: consul::Verb::Ensure, spec } if m.catalog_node(&spec.name).is_some() => Ok(()),
+            Op::Node { spec, .. } | Op::Attach { spec, .. } => may(&spec.name),
+            Op::Service { verb: consul::Verb::Set(_), node, spec } => {
+                service(node, &spec.id).and_then(|()| may(&spec.name))
+            }
+            Op::Service { node, spec, .. } => service(node, &spec.id),
+            Op::Check { verb: consul::Verb::Set(_), node, spec, .. } => {
+                check(node, &spec.id).and_then(|()| service(node, &spec.service))
+            }
+            Op::Check { node, spec, .. } => check(node, &spec.id),
+            Op::Invalid(_) => Ok(()),
+            Op::SessionCreate(_) => self.has_right_here(),
+            Op::SessionDestroy(id) => self.session(id.session()),
+            Op::SessionsDestroy { .. } => self.may(Kind::Sessions, Verb::Manage, Names::Prefix(b"")),
+            Op::Fire(event) => self.may(Kind::Keys, verb, Names::One(event.name.as_bytes())),
+            Op::Agent { node, request } => {
+                let node = m.node_for(node, request);
+                // A probe of an agent can reach everything that its machine can.
+                let new_check = |spec: &consul::CheckSpec| {
+                    check(node, &spec.id)
+                        .and_then(|()| if spec.runner == consul::Runner::Agent { may(node) } else { Ok(()) })
+                };
+                match request {
+                    AgentOp::AddService { spec, checks, .. } => {
+                        service(node, &spec.id).and_then(|()| may(&spec.name))?;
+                        checks.iter().try_for_each(|(spec, _)| new_check(spec))
+                    }
+                    AgentOp::RemoveService(id) | AgentOp::Maintenance { service: id, .. } => service(node, id),
+                    AgentOp::AddCheck((spec, _)) => new_check(spec).and_then(|()| service(node, &spec.service)),
+                    AgentOp::RemoveCheck(id) | AgentOp::Heartbeat { check: id, .. } => check(node, id),
+                    AgentOp::Probed { .. } => may(node),
+                }
+            }
         }
     }
 

@@ -33,7 +33,7 @@ use tenure_wire::tenure::v1::{self, Health};
 
 use crate::commit::Commit;
 use crate::entry::command::Probed;
-use crate::entry::refusal::{Refusal, RefusalCode, ensure};
+use crate::entry::refusal::{Refusal, RefusalCode, ensure, text};
 use crate::entry::reply::Rejection;
 use crate::rules::calls::Rule;
 use crate::rules::registry::description::described;
@@ -200,6 +200,7 @@ impl Commit<'_> {
     fn find(&self, of: InstanceRef<'_>) -> Result<(ObjectKey, Option<Instance>), Refusal> {
         let key = self.object_key::<Instance>(&instance_name(of.service, of.instance));
         let found = self.object::<Instance>(&key).cloned();
+        check_native(found.as_ref())?;
         found.as_ref().map_or(Ok(()), |instance| of.check_token(instance.token))?;
         Ok((key, found))
     }
@@ -211,6 +212,7 @@ impl Commit<'_> {
         key: &ObjectKey,
         old: Option<&Instance>,
     ) -> Result<(), Rejection> {
+        check_native(old)?;
         let held = old.map_or(0, |old| old.spec.session);
         if asked.session != 0 {
             let session = SessionId(asked.session);
@@ -222,15 +224,22 @@ impl Commit<'_> {
         let current = old.map_or(Revision(0), |old| old.token);
         InstanceRef::new(&asked.service, &asked.instance, asked.replace_token).check_token(current)?;
         match old {
-            None if self.m.objects.indexes.instances.counts(&service_key(key)).iter().sum::<u64>() >= INSTANCES_MAX => {
-                let why = format!("service `{}` cannot have more than {INSTANCES_MAX} instances", asked.service);
-                Err(Refusal::new(RefusalCode::Quota, why).fact("limit", INSTANCES_MAX).into())
-            }
+            None => self.check_instances(key),
             Some(old) if asked.replace_token.is_none() && old.is_kept_from(asked) => {
                 Err(held_by_other(asked, old, self.m.stamp).into())
             }
             _ => Ok(()),
         }
+    }
+
+    /// Refuses a new instance if its service has too many.
+    pub(crate) fn check_instances(&self, new: &ObjectKey) -> Result<(), Rejection> {
+        let service = service_key(new);
+        if self.m.objects.indexes.instances.counts(&service).iter().sum::<u64>() < INSTANCES_MAX {
+            return Ok(());
+        }
+        let why = format!("service `{}` cannot have more than {INSTANCES_MAX} instances", text(service.name()));
+        Err(Refusal::new(RefusalCode::Quota, why).fact("limit", INSTANCES_MAX).into())
     }
 
     /// Handles the same registration again. It counts as a heartbeat if there is a TTL. An instance
@@ -285,7 +294,7 @@ impl Commit<'_> {
         }
     }
 
-    fn remove_instance(&mut self, key: &ObjectKey) {
+    pub(crate) fn remove_instance(&mut self, key: &ObjectKey) {
         if self.object::<Instance>(key).is_some() {
             self.remove_object(&key.sibling::<Pulse>());
             self.remove_object(key);
@@ -379,7 +388,7 @@ impl Commit<'_> {
     }
 
     /// After a change of an instance: raises the index of its service, and checks its guard.
-    fn touch_service(&mut self, instance: &ObjectKey) {
+    pub(crate) fn touch_service(&mut self, instance: &ObjectKey) {
         let key = service_key(instance);
         let service = self.object(&key).cloned().unwrap_or(Service::new(self.at));
         self.update_service(&key, service);
@@ -403,8 +412,17 @@ impl Commit<'_> {
         let new = Service { index: self.at, guarded, forgotten, ..service };
         if self.object(key) != Some(&new) {
             self.put_object(key, new);
+            self.touch_catalog(key);
         }
     }
+}
+
+/// Refuses to change the copy of a service in Consul's catalog.
+fn check_native(instance: Option<&Instance>) -> Result<(), Refusal> {
+    let Some(copy) = instance.filter(|instance| instance.is_mirrored()) else { return Ok(()) };
+    let why =
+        format!("this instance was registered through Consul's API, on node `{}`: change it there", copy.spec.host);
+    Err(Refusal::new(RefusalCode::Conflict, why).fact("host", &copy.spec.host))
 }
 
 fn held_by_other(asked: &v1::ServiceRegisterRequest, old: &Instance, now: LogTime) -> Refusal {

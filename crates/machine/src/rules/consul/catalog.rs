@@ -1,0 +1,403 @@
+//! The catalog: nodes, their services, and the checks of both.
+//!
+//! Each service is also an instance of Tenure's registry, with the worst status among its checks
+//! and those of its node. That copy is written here and nowhere else. It gives native clients the
+//! service, and gives Consul's clients one index for each name of a service.
+//!
+//! A check that becomes critical, or goes, ends the sessions that depend on it in the same commit.
+//! Names of nodes ignore case.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use tenure_wire::tenure::v1;
+
+use crate::commit::Commit;
+use crate::entry::consul::{
+    CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, Marker, NodeSpec, Runner, SERF_CHECK,
+    ServiceSpec, Verb,
+};
+use crate::entry::refusal::{Refusal, RefusalCode};
+use crate::entry::reply::Rejection;
+use crate::rules::consul::{invalid, key_of, unmet};
+use crate::state::Machine;
+use crate::tables::schema::{Health, Instance, ObjectKey, Stored, instance_name};
+use crate::types::*;
+
+/// The limits of checks: of one service or one node itself, and of the whole catalog.
+const OWN_CHECKS_MAX: usize = 128;
+const CHECKS_MAX: u64 = 200_000;
+/// A new text with the same status is written to the catalog this often at most.
+const OUTPUT_EVERY_MS: u64 = 300_000;
+
+// ---- Nodes ----
+
+impl Commit<'_> {
+    pub(super) fn change_node(&mut self, verb: Verb, spec: &NodeSpec) -> Result<(), Rejection> {
+        let old = self.m.catalog_node(&spec.name).cloned();
+        check_index(verb, old.as_ref().map(|old| old.modified), || format!("node {:?}", spec.name))?;
+        match (verb, old) {
+            (Verb::Delete(_), _) => return self.remove_node(&spec.name),
+            // The agent of a node describes it.
+            (_, Some(old)) if verb == Verb::Ensure || old.is_attached => {}
+            (_, old) => self.set_node(spec, old.as_deref().cloned()),
+        }
+        Ok(())
+    }
+
+    /// Stores a node under a description, which may be new.
+    pub(super) fn set_node(&mut self, spec: &NodeSpec, node: Option<CatalogNode>) {
+        let key = node_key(&spec.name);
+        let node = node.unwrap_or(CatalogNode { created: self.at, ..CatalogNode::default() });
+        let is_new = node.spec != *spec;
+        let node = CatalogNode { spec: spec.clone(), modified: if is_new { self.at } else { node.modified }, ..node };
+        if self.object(&key) != Some(&node) {
+            self.put_object(&key, node);
+            self.raise(Marker::CATALOG);
+        }
+        if is_new {
+            self.mirror_all(&spec.name);
+        }
+    }
+
+    pub(crate) fn remove_node(&mut self, name: &str) -> Result<(), Rejection> {
+        let Some(node) = self.m.catalog_node(name).cloned() else { return Ok(()) };
+        self.end_sessions_of(name, |_| true)?;
+        for service in self.m.on_node::<CatalogService>(name).cloned().collect::<Vec<_>>() {
+            self.remove_service(name, &service.spec.id)?;
+        }
+        node.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(name, id)));
+        self.remove_object(&node_key(name));
+        self.raise(Marker::CATALOG);
+        // An agent that is alive notices this, and registers its node again.
+        match &node.agent {
+            Some(agent) if node.is_attached => self.end_session(agent.session.session()),
+            _ => Ok(()),
+        }
+    }
+}
+
+// ---- Services ----
+
+impl Commit<'_> {
+    pub(super) fn change_service(&mut self, verb: Verb, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
+        let modified = self.m.catalog_service(node, &spec.id).map(|old| old.modified);
+        check_index(verb, modified, || format!("service {:?} on node {node:?}", spec.id))?;
+        if matches!(verb, Verb::Delete(_)) { self.remove_service(node, &spec.id) } else { self.set_service(node, spec) }
+    }
+
+    pub(super) fn set_service(&mut self, node: &str, spec: &ServiceSpec) -> Result<(), Rejection> {
+        let node = self.m.registered_node(node)?.spec.name.clone();
+        let old = self.m.catalog_service(&node, &spec.id).cloned();
+        let instance = match &old {
+            Some(old) if old.spec == *spec => return Ok(()),
+            Some(old) if old.spec.name == spec.name => old.instance.clone(),
+            _ => self.free_instance(&node, spec)?,
+        };
+        if let Some(old) = old.as_ref().filter(|old| old.spec.name != spec.name) {
+            self.remove_instance(&instance_key(old));
+        }
+        let (checks, created) = old.map_or((Vec::new(), self.at), |old| (old.checks.clone(), old.created));
+        for id in &checks {
+            let check = self.m.catalog_check(&node, id).expect("a service lists the checks that exist");
+            if (&check.service_name, &check.service_tags) != (&spec.name, &spec.tags) {
+                let (service_name, service_tags) = (spec.name.clone(), spec.tags.clone());
+                let check = CatalogCheck { service_name, service_tags, modified: self.at, ..(**check).clone() };
+                self.put_object(&key_on::<CatalogCheck>(&node, id), check);
+            }
+        }
+        let service = CatalogService { node, spec: spec.clone(), instance, checks, created, modified: self.at };
+        self.put_object(&key_on::<CatalogService>(&service.node, &spec.id), service.clone());
+        self.raise(Marker::CATALOG);
+        self.mirror(&service);
+        Ok(())
+    }
+
+    /// The id of a new instance in the registry: its own, or `ID@NODE` if that is taken.
+    fn free_instance(&self, node: &str, spec: &ServiceSpec) -> Result<Box<str>, Rejection> {
+        self.check_instances(&key_of::<Instance>(instance_name(&spec.name, "")))?;
+        let is_free = |id: &str| self.m.instance(NamespaceId::DEFAULT, &spec.name, id).is_none();
+        let ids = [spec.id.clone(), format!("{}@{node}", spec.id).into()];
+        ids.into_iter()
+            .find(|id| is_free(id))
+            .ok_or_else(|| invalid(format!("the registry already has an instance {:?}", spec.id)))
+    }
+
+    pub(super) fn remove_service(&mut self, node: &str, id: &str) -> Result<(), Rejection> {
+        let Some(service) = self.m.catalog_service(node, id).cloned() else { return Ok(()) };
+        if !service.checks.is_empty() {
+            self.end_sessions_of(node, |session| session.checks.iter().any(|id| service.checks.contains(id)))?;
+        }
+        service.checks.iter().for_each(|id| self.remove_object(&key_on::<CatalogCheck>(node, id)));
+        self.remove_object(&key_on::<CatalogService>(node, id));
+        self.remove_instance(&instance_key(&service));
+        Ok(())
+    }
+
+    fn mirror_all(&mut self, node: &str) {
+        for service in self.m.on_node::<CatalogService>(node).cloned().collect::<Vec<_>>() {
+            self.mirror(&service);
+        }
+    }
+
+    /// Writes the copy of a service in the registry.
+    fn mirror(&mut self, service: &CatalogService) {
+        let node = self.m.catalog_node(&service.node).expect("a service has a node");
+        let checks = || self.m.checks_of(node, service);
+        let with_status = |status| checks().find(|check| check.result.status == status && !check.is_maintenance());
+        let worst = with_status(Health::Critical).or_else(|| with_status(Health::Warning));
+        let checked = worst.map_or(Health::Passing, |check| check.result.status);
+        let ServiceSpec { address, port, tags, meta, weights, .. } = &service.spec;
+        let spec = v1::ServiceInstance {
+            address: if address.is_empty() { &node.spec.address } else { address }.to_string(),
+            port: u32::from(*port),
+            host: service.node.to_string(),
+            tags: tags.iter().map(ToString::to_string).collect(),
+            meta: meta.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect(),
+            weight: u32::from(if checked == Health::Warning { weights.1 } else { weights.0 }),
+            ..Default::default()
+        };
+        let key = instance_key(service);
+        let old = self.object::<Instance>(&key);
+        let instance = Instance {
+            spec: spec.into(),
+            token: service.created,
+            revision: self.at,
+            registered: old.map_or(self.m.stamp, |old| old.registered),
+            checked,
+            why: worst.map(|check| format!("check `{}`", check.spec.id).into()).unwrap_or_default(),
+            since: old.filter(|old| old.checked == checked).map_or(self.m.stamp, |old| old.since),
+            fell: checked == Health::Critical && old.is_some_and(|old| old.checked != Health::Critical || old.fell),
+            draining: checks().any(|check| check.is_maintenance()),
+            leaves: None,
+        };
+        self.put_object(&key, instance);
+        self.touch_service(&key);
+    }
+
+    /// After a change in the registry. Nothing is stored until Consul's API is used.
+    pub(crate) fn touch_catalog(&mut self, service: &ObjectKey) {
+        if service.namespace() == NamespaceId::DEFAULT && self.m.marker(Marker::CATALOG) > 0 {
+            self.raise(Marker::CATALOG);
+        }
+    }
+}
+
+// ---- Checks ----
+
+impl Commit<'_> {
+    pub(super) fn change_check(
+        &mut self,
+        verb: Verb,
+        node: &str,
+        spec: &CheckSpec,
+        result: &CheckResult,
+    ) -> Result<(), Rejection> {
+        let modified = self.m.catalog_check(node, &spec.id).map(|old| old.modified);
+        check_index(verb, modified, || format!("check {:?} on node {node:?}", spec.id))?;
+        match verb {
+            Verb::Delete(_) => self.remove_check(node, &spec.id),
+            _ => self.set_check(node, spec, result),
+        }
+    }
+
+    pub(super) fn set_check(&mut self, node: &str, spec: &CheckSpec, result: &CheckResult) -> Result<(), Rejection> {
+        let node = &self.m.registered_node(node)?.spec.name.clone();
+        let (service_name, service_tags) = match self.m.catalog_service(node, &spec.service) {
+            Some(service) => (service.spec.name.clone(), service.spec.tags.clone()),
+            None if spec.service.is_empty() => Default::default(),
+            None => return Err(invalid(format!("Missing service registration: {:?}", spec.service))),
+        };
+        if self.m.catalog_check(node, &spec.id).is_some_and(|old| old.spec.service != spec.service) {
+            self.remove_check(node, &spec.id)?;
+        }
+        let old = self.m.catalog_check(node, &spec.id).cloned();
+        match &old {
+            Some(old) if old.spec == *spec && old.result == *result => return Ok(()),
+            Some(_) => {}
+            None => self.list_check(node, spec, true)?,
+        }
+        let check = CatalogCheck {
+            node: node.clone(),
+            spec: spec.clone(),
+            service_name,
+            service_tags,
+            result: result.clone(),
+            written: self.m.stamp,
+            newest_output: result.output.clone(),
+            token: old.as_ref().filter(|old| old.spec == *spec).map_or(self.at, |old| old.token),
+            pulse: self.next_pulse(spec),
+            leaves: old.as_ref().and_then(|old| old.leaves),
+            created: old.map_or(self.at, |old| old.created),
+            modified: self.at,
+        };
+        self.publish_check(check)
+    }
+
+    /// Takes the result of a heartbeat or a probe. A new text alone rarely wakes readers.
+    pub(super) fn report(&mut self, check: &CatalogCheck, result: &CheckResult) -> Result<(), Rejection> {
+        let new =
+            CatalogCheck { pulse: self.next_pulse(&check.spec), newest_output: result.output.clone(), ..check.clone() };
+        let is_text_due = check.result.output.is_empty() || check.written.plus(OUTPUT_EVERY_MS) <= self.m.stamp;
+        if result.status != check.result.status || (is_text_due && *result != check.result) {
+            return self.publish_check(CatalogCheck { result: result.clone(), ..new });
+        }
+        self.set_object_silently(&key_on::<CatalogCheck>(&check.node, &check.spec.id), Some(new.into_object()));
+        Ok(())
+    }
+
+    fn next_pulse(&self, spec: &CheckSpec) -> Option<(LogTime, u64)> {
+        let Runner::Ttl(ms) = spec.runner else { return None };
+        Some((self.m.stamp.plus(ms), self.m.position.term.0))
+    }
+
+    /// Stores a check whose change readers see.
+    fn publish_check(&mut self, check: CatalogCheck) -> Result<(), Rejection> {
+        let (node, spec) = (check.node.clone(), check.spec.clone());
+        let is_critical = check.result.status == Health::Critical;
+        let deregisters = is_critical && spec.deregister_after_ms > 0 && !spec.service.is_empty();
+        let leaves = deregisters.then(|| check.leaves.unwrap_or(self.m.stamp.plus(spec.deregister_after_ms)));
+        let check = CatalogCheck { leaves, written: self.m.stamp, modified: self.at, ..check };
+        self.put_object(&key_on::<CatalogCheck>(&node, &spec.id), check);
+        self.check_changed(&node, &spec, is_critical)
+    }
+
+    pub(super) fn remove_check(&mut self, node: &str, id: &str) -> Result<(), Rejection> {
+        let Some(check) = self.m.catalog_check(node, id).cloned() else { return Ok(()) };
+        self.list_check(node, &check.spec, false)?;
+        self.remove_object(&key_on::<CatalogCheck>(node, id));
+        self.check_changed(node, &check.spec, true)
+    }
+
+    fn check_changed(&mut self, node: &str, spec: &CheckSpec, ends_sessions: bool) -> Result<(), Rejection> {
+        self.raise(Marker::CATALOG);
+        match self.m.catalog_service(node, &spec.service).cloned() {
+            Some(service) => self.mirror(&service),
+            None => self.mirror_all(node),
+        }
+        if ends_sessions {
+            self.end_sessions_of(node, |session| session.checks.contains(&spec.id))?;
+        }
+        Ok(())
+    }
+
+    /// Adds a check to the list of its service or its node, or removes it from there.
+    fn list_check(&mut self, node: &str, spec: &CheckSpec, is_listed: bool) -> Result<(), Rejection> {
+        let is_full = self.m.objects.indexes.catalog.checks >= CHECKS_MAX;
+        let changed = |old: &[Box<str>]| {
+            // The end of an agent's session must not fail.
+            if is_listed && &*spec.id != SERF_CHECK && (is_full || old.len() >= OWN_CHECKS_MAX) {
+                let why =
+                    format!("too many checks: a service or a node can have {OWN_CHECKS_MAX}, the catalog {CHECKS_MAX}");
+                return Err(Refusal::new(RefusalCode::Quota, why));
+            }
+            let others = old.iter().filter(|id| **id != spec.id);
+            let mut checks: Vec<_> = others.chain(is_listed.then_some(&spec.id)).cloned().collect();
+            checks.sort();
+            Ok(checks)
+        };
+        let (key, owner) = match self.m.catalog_service(node, &spec.service) {
+            Some(old) => {
+                let service = CatalogService { checks: changed(&old.checks)?, ..(**old).clone() };
+                (key_on::<CatalogService>(node, &spec.service), service.into_object())
+            }
+            None => {
+                let old = self.m.registered_node(node)?;
+                (node_key(node), CatalogNode { checks: changed(&old.checks)?, ..(**old).clone() }.into_object())
+            }
+        };
+        self.set_object_silently(&key, Some(owner));
+        Ok(())
+    }
+
+    /// The TTL of a check has ended, or it was critical for too long.
+    pub(crate) fn check_due(&mut self, key: &ObjectKey) -> Result<(), Rejection> {
+        let Some(check) = self.object::<CatalogCheck>(key).cloned() else { return Ok(()) };
+        let (Some((_, term)), Runner::Ttl(ms)) = (check.pulse, check.spec.runner) else {
+            return self.remove_service(&check.node, &check.spec.service);
+        };
+        if check.leaves.is_some_and(|leaves| leaves <= self.m.stamp) {
+            return self.remove_service(&check.node, &check.spec.service);
+        }
+        // Heartbeats may have failed for lack of a leader, so a new one grants the whole TTL.
+        let until = self.note_term().plus(ms);
+        let now = self.m.position.term.0;
+        let pulse = (term != now && until > self.m.stamp).then_some((until, now));
+        if pulse.is_some() || check.result.status == Health::Critical {
+            self.set_object_silently(key, Some(CatalogCheck { pulse, ..check }.into_object()));
+            return Ok(());
+        }
+        let output: Box<str> = match &*check.newest_output {
+            "" => "TTL expired".into(),
+            last => format!("TTL expired (last output before timeout follows): {last}").into(),
+        };
+        let result = CheckResult { status: Health::Critical, output: output.clone() };
+        self.publish_check(CatalogCheck { result, newest_output: output, pulse: None, ..check })
+    }
+
+    /// Returns the log time at which these rules first saw the current term.
+    pub(super) fn note_term(&mut self) -> LogTime {
+        if self.m.marker(Marker::TERM) != self.m.position.term.0 {
+            self.set_marker_silently(Marker::TERM, self.m.position.term.0);
+            self.set_marker_silently(Marker::TERM_BEGAN, self.m.stamp.0);
+        }
+        LogTime(self.m.marker(Marker::TERM_BEGAN))
+    }
+}
+
+impl Machine {
+    pub fn catalog_node(&self, name: &str) -> Option<&Arc<CatalogNode>> {
+        self.objects.shared(&node_key(name))
+    }
+
+    pub(super) fn registered_node(&self, name: &str) -> Result<&Arc<CatalogNode>, Rejection> {
+        self.catalog_node(name).ok_or_else(|| invalid(format!("Missing node registration: {name:?}")))
+    }
+
+    pub fn catalog_service(&self, node: &str, id: &str) -> Option<&Arc<CatalogService>> {
+        self.objects.shared(&key_on::<CatalogService>(node, id))
+    }
+
+    pub fn catalog_check(&self, node: &str, id: &str) -> Option<&Arc<CatalogCheck>> {
+        self.objects.shared(&key_on::<CatalogCheck>(node, id))
+    }
+
+    /// The services or the checks of a node, in the order of their ids.
+    pub fn on_node<'a, T: Stored + 'a>(&'a self, node: &str) -> impl Iterator<Item = &'a Arc<T>> + use<'a, T> {
+        let prefix = key_on::<T>(node, "");
+        let all = self.objects.list_shared(NamespaceId::DEFAULT, b"", Bound::Included(prefix.name()));
+        all.take_while(move |(key, _)| key.name().starts_with(prefix.name())).map(|(_, it)| it)
+    }
+
+    /// The checks that decide the health of a service: first those of its node.
+    pub fn checks_of<'a>(
+        &'a self,
+        node: &'a CatalogNode,
+        service: &'a CatalogService,
+    ) -> impl Iterator<Item = &'a Arc<CatalogCheck>> {
+        node.checks.iter().chain(&service.checks).filter_map(|id| self.catalog_check(&service.node, id))
+    }
+}
+
+/// Refuses a change that expects another revision. `modified` is `None` if the thing is missing.
+fn check_index(verb: Verb, modified: Option<Revision>, thing: impl Fn() -> String) -> Result<(), Rejection> {
+    let action = match verb {
+        Verb::Set(Some(expected)) if expected != modified.unwrap_or_default() => "set",
+        Verb::Delete(Some(expected)) if Some(expected) != modified => "delete",
+        _ => return Ok(()),
+    };
+    Err(unmet(format!("failed to {action} {}, index is stale", thing())))
+}
+
+fn node_key(name: &str) -> ObjectKey {
+    key_of::<CatalogNode>(name.to_ascii_lowercase())
+}
+
+/// The key of a service or a check.
+fn key_on<T: Stored>(node: &str, id: &str) -> ObjectKey {
+    key_of::<T>(instance_name(&node.to_ascii_lowercase(), id))
+}
+
+fn instance_key(service: &CatalogService) -> ObjectKey {
+    key_of::<Instance>(instance_name(&service.spec.name, &service.instance))
+}

@@ -1,0 +1,199 @@
+//! Keys, and their locks.
+//!
+//! A lock is advisory: it is the name of a session in the key, and a plain write ignores it. When
+//! that session ends, the key cannot be locked for the session's lock delay. That gives the old
+//! holder time to notice.
+//!
+//! A deleted key leaves a tombstone for an hour, so that the index of each prefix is exact.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use crate::commit::Commit;
+use crate::entry::consul::{KeyOp, KeyVerb, LockDelay, Marker, NodeSession, Op, Pair, Row, Uuid};
+use crate::entry::reply::Rejection;
+use crate::rules::consul::{invalid, key_of, unmet};
+use crate::state::Machine;
+use crate::tables::schema::{Object, ObjectKey, Stored};
+use crate::types::*;
+
+const TOMBSTONE_MS: u64 = 3_600_000;
+/// Tombstones of one minute are forgotten in one entry.
+const MINUTE_MS: u64 = 60_000;
+/// Consul's limit.
+const LOCK_DELAY_MAX_MS: u64 = 60_000;
+
+impl Commit<'_> {
+    pub(super) fn change_key(&mut self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
+        let (key, old) = (&op.key, self.m.live_pair(&op.key).cloned());
+        let (holder, lock_index) = old.as_ref().map_or((None, 0), |old| (old.holder, old.lock_index));
+        let is_expected = op.index == old.as_ref().map_or(Revision(0), |old| old.modified);
+        let session = || op.session.ok_or_else(|| invalid("missing session"));
+        let (holder, lock_index) = match op.verb {
+            KeyVerb::Cas if !is_expected => return Err(unmet(format!("failed to set key {key:?}, index is stale"))),
+            // Consul resets the lock index here.
+            KeyVerb::Set | KeyVerb::Cas => (holder, 0),
+            KeyVerb::Lock => {
+                let session = session()?;
+                if self.m.node_session(session).is_none() {
+                    return Err(invalid(format!("invalid session \"{session}\"")));
+                }
+                match holder {
+                    Some(holder) if holder == session => (Some(session), lock_index),
+                    Some(_) => return Err(unmet(format!("failed to lock key {key:?}, lock is already held"))),
+                    None => {
+                        self.check_things(session.session(), 1)?;
+                        (Some(session), lock_index + 1)
+                    }
+                }
+            }
+            KeyVerb::Unlock if holder == Some(session()?) => (None, lock_index),
+            KeyVerb::Unlock => {
+                let why = format!("failed to unlock key {key:?}, lock isn't held, or is held by another session");
+                return Err(unmet(why));
+            }
+            KeyVerb::DeleteCas if old.is_some() && !is_expected => {
+                return Err(unmet(format!("failed to delete key {key:?}, index is stale")));
+            }
+            _ => {
+                let doomed: Vec<_> = match op.verb {
+                    KeyVerb::DeleteTree => self.m.pairs(key).filter(|pair| !pair.is_deleted).cloned().collect(),
+                    KeyVerb::DeleteFree if holder.is_some() => Vec::new(),
+                    _ => Vec::from_iter(old),
+                };
+                doomed.iter().for_each(|pair| self.delete_pair(&pair.key));
+                return Ok(Vec::new());
+            }
+        };
+        let mut new = Pair {
+            key: key.clone(),
+            value: op.value.clone(),
+            flags: op.flags,
+            lock_index,
+            holder,
+            created: old.as_ref().map_or(self.at, |old| old.created),
+            modified: self.at,
+            is_deleted: false,
+            until: (op.ttl_ms > 0).then(|| self.m.age().plus(op.ttl_ms)),
+        };
+        let is_same = |old: &Arc<Pair>| {
+            (old.flags, old.lock_index, old.holder, &old.value) == (new.flags, lock_index, holder, &new.value)
+        };
+        let unchanged = old.filter(is_same);
+        new.modified = unchanged.as_ref().map_or(self.at, |old| old.modified);
+        let new = Arc::new(new);
+        let (name, object) = (key_of::<Pair>(&**key), Some(Object::Pair(new.clone())));
+        match unchanged {
+            Some(old) if old.until == new.until => {}
+            Some(_) => self.set_object_silently(&name, object),
+            None => self.set_object(&name, object),
+        }
+        Ok(vec![without_value(&new)])
+    }
+
+    fn delete_pair(&mut self, key: &str) {
+        let until = Age((self.m.age().0 + TOMBSTONE_MS).next_multiple_of(MINUTE_MS));
+        let tombstone =
+            Pair { key: key.into(), modified: self.at, is_deleted: true, until: Some(until), ..Pair::default() };
+        self.put_object(&key_of::<Pair>(key), tombstone);
+    }
+
+    /// The time to live of a key has ended, or its tombstone can be forgotten.
+    pub(crate) fn pair_due(&mut self, name: &ObjectKey) {
+        let Some(pair) = self.object::<Pair>(name).cloned() else { return };
+        if !pair.is_deleted {
+            return self.delete_pair(&pair.key);
+        }
+        self.set_object_silently(name, None);
+        self.set_marker_silently(Marker::FORGOTTEN, self.m.marker(Marker::FORGOTTEN).max(pair.modified.0));
+    }
+
+    /// The session that holds a key has ended.
+    pub(crate) fn holder_of_pair_ended(&mut self, name: &ObjectKey) {
+        const { assert!(Pair::KIND < NodeSession::KIND, "the objects of a session end in the order of their kinds") };
+        let pair = self.object::<Pair>(name).expect("the session lists the key").clone();
+        let session = pair.holder.and_then(|id| self.m.node_session(id)).expect("a holder is a session").clone();
+        let delay_ms = session.lock_delay_ns.div_ceil(1_000_000).min(LOCK_DELAY_MAX_MS);
+        if delay_ms > 0 {
+            let delay = LockDelay { until: self.m.stamp.plus(delay_ms) };
+            self.set_object_silently(&name.sibling::<LockDelay>(), Some(delay.into_object()));
+        }
+        match session.deletes {
+            true => self.delete_pair(&pair.key),
+            false => self.put_object(name, Pair { holder: None, modified: self.at, ..pair }),
+        }
+    }
+}
+
+impl Machine {
+    /// A key, or its tombstone.
+    pub fn pair(&self, key: &str) -> Option<&Arc<Pair>> {
+        self.objects.shared(&key_of::<Pair>(key))
+    }
+
+    fn live_pair(&self, key: &str) -> Option<&Arc<Pair>> {
+        self.pair(key).filter(|pair| !pair.is_deleted)
+    }
+
+    /// The keys and tombstones with a prefix, in order.
+    pub fn pairs<'a>(&'a self, prefix: &'a str) -> impl Iterator<Item = &'a Arc<Pair>> {
+        self.objects.list_shared(NamespaceId::DEFAULT, prefix.as_bytes(), Bound::Unbounded).map(|(_, pair)| pair)
+    }
+
+    /// Refuses an operation without a key, and a lock during the key's lock delay.
+    pub(super) fn check_key(&self, op: &Op) -> Result<(), Rejection> {
+        let key = match op {
+            Op::Key(op) if op.key.is_empty() && op.verb != KeyVerb::DeleteTree => {
+                return Err(invalid("Must provide key"));
+            }
+            Op::Key(op) if op.verb == KeyVerb::Lock => &op.key,
+            _ => return Ok(()),
+        };
+        match self.objects.get::<LockDelay>(&key_of::<LockDelay>(&**key)) {
+            Some(delay) if delay.until > self.stamp => {
+                Err(unmet(format!("failed to lock key {key:?} due to lock delay")))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    pub(super) fn read_key(&self, op: &KeyOp) -> Result<Vec<Row>, Rejection> {
+        let key = &op.key;
+        let text = |session: Option<Uuid>| session.map(|id| id.to_string()).unwrap_or_default();
+        let why = match (op.verb, self.live_pair(key)) {
+            (KeyVerb::GetTree, _) => {
+                return Ok(self.pairs(key).filter(|pair| !pair.is_deleted).cloned().map(Row::Pair).collect());
+            }
+            (KeyVerb::Get | KeyVerb::GetOrEmpty, Some(pair)) => return Ok(vec![Row::Pair(pair.clone())]),
+            (KeyVerb::GetOrEmpty, None) => {
+                let empty = Pair {
+                    key: key.clone(),
+                    flags: op.flags,
+                    holder: op.session,
+                    modified: op.index,
+                    ..Pair::default()
+                };
+                return Ok(vec![Row::Pair(empty.into())]);
+            }
+            (KeyVerb::CheckNotExists, None) => return Ok(Vec::new()),
+            (KeyVerb::CheckNotExists, Some(_)) => format!("key {key:?} exists"),
+            (KeyVerb::CheckSession, None) => format!("failed to check session, key {key:?} doesn't exist"),
+            (KeyVerb::CheckIndex, None) => format!("failed to check index, key {key:?} doesn't exist"),
+            (_, None) => format!("key {key:?} doesn't exist"),
+            (KeyVerb::CheckSession, Some(pair)) if pair.holder != op.session => {
+                let (current, expected) = (text(pair.holder), text(op.session));
+                format!("failed session check for key {key:?}, current session {current:?} != {expected:?}")
+            }
+            (KeyVerb::CheckIndex, Some(pair)) if pair.modified != op.index => {
+                format!("failed index check for key {key:?}, current modify index {} != {}", pair.modified, op.index)
+            }
+            (_, Some(pair)) => return Ok(vec![without_value(pair)]),
+        };
+        Err(unmet(why))
+    }
+}
+
+/// Only reads return values.
+fn without_value(pair: &Pair) -> Row {
+    Row::Pair(Arc::new(Pair { value: Arc::default(), key: pair.key.clone(), ..*pair }))
+}

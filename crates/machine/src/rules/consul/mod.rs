@@ -1,0 +1,33 @@
+//! The rules of Consul's API: keys with locks, sessions, the catalog with its checks, and events.
+//!
+//! They follow Consul v1.16.3, including the first words of its errors, which clients read. An
+//! index of Consul is a revision here. An operation that changes nothing takes none.
+//!
+//! Everything lives in the default namespace. Keys are separate from those of etcd's clients, so
+//! that deleting a tree cannot remove another system's data. Services are shared with the registry:
+//! see `catalog.rs`.
+
+mod agent;
+mod catalog;
+mod keys;
+pub(crate) mod reads;
+mod sessions;
+mod txn;
+
+use crate::entry::refusal::{Refusal, RefusalCode};
+use crate::entry::reply::Rejection;
+use crate::tables::schema::{ObjectKey, Stored};
+use crate::types::*;
+
+fn key_of<T: Stored>(name: impl AsRef<[u8]>) -> ObjectKey {
+    ObjectKey::of::<T>(NamespaceId::DEFAULT, name.as_ref())
+}
+
+/// The state is not what the operation expects.
+fn unmet(why: String) -> Rejection {
+    Refusal::new(RefusalCode::Conflict, why).into()
+}
+
+fn invalid(why: impl Into<Box<str>>) -> Rejection {
+    Refusal::new(RefusalCode::Invalid, why).into()
+}

@@ -1,0 +1,155 @@
+//! What Consul's clients read of the catalog: its own entries, and the instances of Tenure's
+//! registry in the same shape.
+
+use std::collections::BTreeMap;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use crate::entry::consul::{
+    CatalogCheck, CatalogNode, CatalogService, CheckResult, CheckSpec, NodeSpec, SERVICE_MAINTENANCE, ServiceSpec,
+};
+use crate::state::Machine;
+use crate::tables::schema::{Health, Instance, Service, Stored, instance_parts};
+use crate::types::*;
+
+/// An instance of a service, with its node and the checks that decide its health.
+pub struct Listed {
+    pub node: Arc<CatalogNode>,
+    pub service: Arc<CatalogService>,
+    pub checks: Vec<Arc<CatalogCheck>>,
+}
+
+impl Listed {
+    /// The worst status among its checks.
+    pub fn health(&self) -> Health {
+        let has = |status: &Health| self.checks.iter().any(|check| check.result.status == *status);
+        [Health::Critical, Health::Warning].into_iter().find(has).unwrap_or(Health::Passing)
+    }
+}
+
+/// A node with everything on it, each in the order of ids.
+pub struct Populated {
+    pub node: Arc<CatalogNode>,
+    pub services: Vec<Arc<CatalogService>>,
+    pub checks: Vec<Arc<CatalogCheck>>,
+}
+
+impl Machine {
+    /// All objects of a kind, in the order of their names.
+    pub fn consul_objects<'a, T: Stored + 'a>(&'a self) -> impl Iterator<Item = &'a Arc<T>> {
+        self.objects.list_shared(NamespaceId::DEFAULT, b"", Bound::Unbounded).map(|(_, it)| it)
+    }
+
+    /// The services of the registry that have this name in any case, each with its index.
+    pub fn spellings(&self, name: &str) -> Vec<(String, Revision)> {
+        let lower = name.to_ascii_lowercase();
+        let mixed = self.objects.indexes.instances.mixed_case.get(lower.as_bytes()).into_iter().flatten();
+        let names = mixed.map(|key| String::from_utf8_lossy(key.name()).into_owned()).chain([lower.clone()]);
+        let index = |name: &str| Some(self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes())?.index);
+        names.filter_map(|name| index(&name).map(|index| (name, index))).collect()
+    }
+
+    /// The instances of a service, in the order of their ids in the registry.
+    pub fn listed(&self, name: &str) -> impl Iterator<Item = Listed> {
+        let instances = self.instances(NamespaceId::DEFAULT, name).into_iter();
+        instances.map(move |(id, instance, is_kept)| match self.original_of(id, instance) {
+            Some((node, service)) => Listed {
+                node: node.clone(),
+                service: service.clone(),
+                checks: self.checks_of(node, service).cloned().collect(),
+            },
+            None => self.native_listed(name, id, instance, is_kept),
+        })
+    }
+
+    /// All nodes in the order of their names, or only one.
+    pub fn populated(&self, only: Option<&str>) -> Vec<Populated> {
+        let stored: Vec<_> = match only {
+            Some(name) => self.catalog_node(name).into_iter().collect(),
+            None => self.consul_objects::<CatalogNode>().collect(),
+        };
+        let mut nodes = BTreeMap::new();
+        for node in stored {
+            let name = &node.spec.name;
+            let (services, checks) = (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
+            nodes.insert(name.to_ascii_lowercase(), Populated { node: node.clone(), services, checks });
+        }
+        for (key, instance) in self.objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded) {
+            let is_wanted =
+                !instance.is_mirrored() && only.is_none_or(|name| name.eq_ignore_ascii_case(host_of(instance)));
+            let Some((name, id)) = instance_parts(key.name()).filter(|_| is_wanted) else { continue };
+            let is_kept =
+                self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes()).is_some_and(|it| it.keeps(instance));
+            let Listed { node, service, checks } = self.native_listed(name, id, instance, is_kept);
+            let name = node.spec.name.to_ascii_lowercase();
+            let populated = nodes.entry(name).or_insert(Populated { node, services: Vec::new(), checks: Vec::new() });
+            populated.services.push(service);
+            populated.checks.extend(checks);
+        }
+        nodes.into_values().collect()
+    }
+
+    /// The entry of the catalog that an instance is a copy of.
+    fn original_of(&self, id: &str, instance: &Instance) -> Option<(&Arc<CatalogNode>, &Arc<CatalogService>)> {
+        let host = Some(&*instance.spec.host).filter(|_| instance.is_mirrored())?;
+        let ids = [Some(id), id.strip_suffix(host).and_then(|id| id.strip_suffix('@'))];
+        let mut services = ids.into_iter().filter_map(|own| self.catalog_service(host, own?));
+        Some((self.catalog_node(host)?, services.find(|service| *service.instance == *id)?))
+    }
+
+    /// An instance that was registered through Tenure's own API.
+    fn native_listed(&self, name: &str, id: &str, instance: &Instance, is_kept: bool) -> Listed {
+        let (it, host) = (&instance.spec, host_of(instance));
+        let (created, modified) = (instance.token, instance.token);
+        let node = self.catalog_node(host).cloned().unwrap_or_else(|| {
+            let spec = NodeSpec { name: host.into(), address: it.address.as_str().into(), ..NodeSpec::default() };
+            Arc::new(CatalogNode { spec, created, modified, ..CatalogNode::default() })
+        });
+        let weight = u16::try_from(it.weight).unwrap_or(u16::MAX);
+        let spec = ServiceSpec {
+            id: id.into(),
+            name: name.into(),
+            tags: it.tags.iter().map(|tag| tag.as_str().into()).collect(),
+            address: it.address.as_str().into(),
+            port: u16::try_from(it.port).unwrap_or(0),
+            meta: it.meta.iter().map(|(key, value)| (key.as_str().into(), value.as_str().into())).collect(),
+            weights: (weight, weight),
+            details: Box::default(),
+        };
+        let check = |prefix: &str, title: String, status| {
+            let (id, service) = (format!("{prefix}{id}").into(), id.into());
+            Arc::new(CatalogCheck {
+                node: node.spec.name.clone(),
+                spec: CheckSpec { id, name: title.into(), service, ..CheckSpec::default() },
+                service_name: name.into(),
+                service_tags: spec.tags.clone(),
+                result: CheckResult { status, output: instance.why.clone() },
+                written: instance.since,
+                newest_output: instance.why.clone(),
+                token: created,
+                pulse: None,
+                leaves: None,
+                created,
+                modified: instance.revision,
+            })
+        };
+        let status = if is_kept { Health::Passing } else { instance.checked };
+        let mut checks = vec![check("service:", format!("Service '{name}' check"), status)];
+        if instance.draining {
+            checks.push(check(SERVICE_MAINTENANCE, "Service Maintenance Mode".into(), Health::Critical));
+        }
+        let service = CatalogService {
+            node: node.spec.name.clone(),
+            spec,
+            instance: id.into(),
+            checks: Vec::new(),
+            created,
+            modified,
+        };
+        Listed { node, service: Arc::new(service), checks }
+    }
+}
+
+fn host_of(instance: &Instance) -> &str {
+    if instance.spec.host.is_empty() { &instance.spec.address } else { &instance.spec.host }
+}

@@ -1,0 +1,95 @@
+//! Sessions of Consul: a session of Tenure that also ends with its node and its checks.
+//!
+//! A session lives for two TTLs after a renewal, as in Consul. Clients rely on it: Patroni asks for
+//! half of the time that it wants.
+
+use std::sync::Arc;
+
+use crate::commit::Commit;
+use crate::entry::command::{ENDLESS_MS, OnExpire, SessionCreate, SessionFace};
+use crate::entry::consul::{Marker, NodeSession, Uuid};
+use crate::entry::reply::Rejection;
+use crate::rules::consul::{invalid, key_of};
+use crate::state::Machine;
+use crate::tables::schema::{Health, ObjectKey};
+use crate::types::*;
+
+impl Commit<'_> {
+    pub(super) fn create_node_session(&mut self, new: &NodeSession) -> Result<(), Rejection> {
+        self.m.registered_node(&new.node)?;
+        for id in &new.checks {
+            match self.m.catalog_check(&new.node, id).map(|check| check.result.status) {
+                None => return Err(invalid(format!("Missing check '{id}' registration"))),
+                Some(Health::Critical) => return Err(invalid(format!("Check '{id}' is in critical state"))),
+                Some(_) => {}
+            }
+        }
+        let ttl_ms = if new.ttl_ms == 0 { ENDLESS_MS } else { new.ttl_ms.saturating_mul(2) };
+        self.create_session_for(new.id, &new.name, &new.node, ttl_ms)?;
+        self.put_object(&session_key(new.id.session()), NodeSession { created: self.at, ..new.clone() });
+        self.raise(Marker::SESSIONS);
+        Ok(())
+    }
+
+    /// Creates Tenure's session for a session or an agent.
+    pub(super) fn create_session_for(
+        &mut self,
+        id: Uuid,
+        name: &str,
+        node: &str,
+        ttl_ms: u64,
+    ) -> Result<(), Rejection> {
+        let create = SessionCreate {
+            id: id.session(),
+            face: SessionFace::Native,
+            ttl_ms,
+            on_expire: OnExpire::Delete,
+            name: name.into(),
+            metadata: vec![("host".into(), node.into())],
+            alias: Some(id.bytes),
+            secret: None,
+        };
+        self.session_create(&create).map(drop)
+    }
+
+    pub(super) fn destroy_node_session(&mut self, id: Uuid) -> Result<(), Rejection> {
+        if self.m.node_session(id).is_some() { self.end_session(id.session()) } else { Ok(()) }
+    }
+
+    /// Ends the sessions of a node that `ends` selects, and returns their number.
+    pub(super) fn end_sessions_of(
+        &mut self,
+        node: &str,
+        ends: impl Fn(&NodeSession) -> bool,
+    ) -> Result<u64, Rejection> {
+        let doomed: Vec<_> = self.m.sessions_of_node(node).filter(|it| ends(it)).map(|it| it.id.session()).collect();
+        doomed.iter().try_for_each(|id| self.end_session(*id))?;
+        Ok(doomed.len() as u64)
+    }
+
+    pub(crate) fn node_session_ended(&mut self, key: &ObjectKey) {
+        self.remove_object(key);
+        self.raise(Marker::SESSIONS);
+    }
+}
+
+impl Machine {
+    pub fn node_session(&self, id: Uuid) -> Option<&Arc<NodeSession>> {
+        self.objects.shared::<NodeSession>(&session_key(id.session())).filter(|session| session.id == id)
+    }
+
+    pub fn sessions_of_node(&self, node: &str) -> impl Iterator<Item = &Arc<NodeSession>> {
+        let of_node = self.objects.indexes.catalog.sessions.get(&*node.to_ascii_lowercase());
+        of_node.into_iter().flat_map(|sessions| &sessions.ids).filter_map(|id| self.objects.shared(&session_key(*id)))
+    }
+
+    /// The node with the most sessions that have no TTL, and their number.
+    pub fn most_endless_sessions(&self) -> Option<(&str, u64)> {
+        let counts = self.objects.indexes.catalog.sessions.iter().map(|(node, sessions)| (&**node, sessions.endless));
+        counts.filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count)
+    }
+}
+
+fn session_key(id: SessionId) -> ObjectKey {
+    key_of::<NodeSession>(id.0.to_be_bytes())
+}

@@ -1,0 +1,154 @@
+//! Runs the operations of a write, alone or as a transaction, and fires events.
+
+use std::ops::Bound;
+use std::sync::Arc;
+
+use crate::commit::Commit;
+use crate::entry::command::Limit;
+use crate::entry::consul::{Event, Marker, Op, Reply, Row, Verb, Write};
+use crate::entry::refusal::{Refusal, RefusalCode};
+use crate::entry::reply::{OpReply, Rejection};
+use crate::rules::consul::{key_of, unmet};
+use crate::state::Machine;
+use crate::tables::schema::{Object, Stored};
+use crate::types::*;
+
+/// Consul keeps as many.
+const EVENTS_KEPT: usize = 256;
+
+impl Commit<'_> {
+    pub(crate) fn consul_write(&mut self, write: &Write) -> Result<OpReply, Rejection> {
+        if !self.alone || self.txn.namespace != NamespaceId::DEFAULT {
+            return Err(Rejection::invalid("a write of Consul must be alone, and in the default namespace"));
+        }
+        if write.is_txn {
+            self.m.check_consul_txn(&write.ops)?;
+            let results = write.ops.iter().map(|op| self.consul_op(op));
+            return Ok(OpReply::Consul(Reply::Done(all_or_failures(results)?)));
+        }
+        let mut rows = Vec::new();
+        for op in &write.ops {
+            match self.m.check_key(op).and_then(|()| self.consul_op(op)) {
+                Ok(more) => rows.extend(more),
+                // A compare fails before its operation has changed anything.
+                Err(Rejection::Refused(why)) if why.code == RefusalCode::Conflict && write.ops.len() == 1 => {
+                    return Ok(OpReply::Consul(Reply::Unmet));
+                }
+                Err(rejection) => return Err(rejection),
+            }
+        }
+        Ok(OpReply::Consul(Reply::Done(rows)))
+    }
+
+    fn consul_op(&mut self, op: &Op) -> Result<Vec<Row>, Rejection> {
+        match op {
+            _ if op.only_reads() => return self.m.consul_get(op),
+            Op::Invalid(_) => unreachable!("it counts as a read"),
+            Op::Key(op) => return self.change_key(op),
+            Op::Node { verb, spec } => self.change_node(*verb, spec)?,
+            Op::Service { verb, node, spec } => self.change_service(*verb, node, spec)?,
+            Op::Check { verb, node, spec, result } => self.change_check(*verb, node, spec, result)?,
+            Op::SessionCreate(session) => self.create_node_session(session)?,
+            Op::SessionDestroy(id) => self.destroy_node_session(*id)?,
+            Op::SessionsDestroy { node } => {
+                return Ok(vec![Row::Count(self.end_sessions_of(node, |session| session.ttl_ms == 0)?)]);
+            }
+            Op::Attach { spec, agent, port } => self.attach(spec, agent, *port)?,
+            Op::Agent { node, request } => self.agent_op(node, request)?,
+            Op::Fire(event) => return Ok(vec![Row::Event(self.fire(event))]),
+        }
+        match op {
+            Op::Node { verb, .. } | Op::Service { verb, .. } | Op::Check { verb, .. }
+                if matches!(verb, Verb::Set(_)) =>
+            {
+                self.m.consul_get(op)
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    fn fire(&mut self, event: &Event) -> Arc<Event> {
+        let event = Arc::new(Event { fired: self.at, ..event.clone() });
+        self.set_object(&key_of::<Event>(self.at.0.to_be_bytes()), Some(Object::Event(event.clone())));
+        let all = || self.m.objects.list::<Event>(NamespaceId::DEFAULT, b"", Bound::Unbounded);
+        let oldest = all().next().filter(|_| all().count() > EVENTS_KEPT).map(|(key, _)| key.clone());
+        if let Some(oldest) = oldest {
+            self.set_object_silently(&oldest, None);
+        }
+        event
+    }
+
+    /// Notes that this commit has changed a table, and wakes the readers that wait for it.
+    pub(super) fn raise(&mut self, marker: &str) {
+        if self.m.marker(marker) != self.at.0 {
+            self.put_object(&key_of::<Marker>(marker), Marker { value: self.at.0 });
+        }
+    }
+
+    pub(super) fn set_marker_silently(&mut self, marker: &str, value: u64) {
+        self.set_object_silently(&key_of::<Marker>(marker), Some(Marker { value }.into_object()));
+    }
+}
+
+impl Machine {
+    /// Runs a transaction whose operations only read.
+    pub(crate) fn consul_read_txn(&self, ops: &[Op]) -> Result<Vec<Row>, Rejection> {
+        self.check_consul_txn(ops)?;
+        all_or_failures(ops.iter().map(|op| self.consul_get(op)))
+    }
+
+    /// Refuses a transaction before it runs. As in Consul, lock delays and missing keys are
+    /// reported alone.
+    fn check_consul_txn(&self, ops: &[Op]) -> Result<(), Rejection> {
+        let limit = self.limit(Limit::TxnKeys);
+        let trees = ops.iter().filter_map(|op| match op {
+            Op::Key(op) if op.verb.is_tree() => Some(&op.key),
+            _ => None,
+        });
+        if trees.flat_map(|prefix| self.pairs(prefix)).nth(limit as usize).is_some() {
+            let why = format!("the transaction covers more than {limit} keys: split it");
+            return Err(Refusal::new(RefusalCode::TooLarge, why).into());
+        }
+        all_or_failures(ops.iter().map(|op| self.check_key(op).map(|()| Vec::new()))).map(drop)
+    }
+
+    /// The thing that an operation names.
+    fn consul_get(&self, op: &Op) -> Result<Vec<Row>, Rejection> {
+        let row = match op {
+            Op::Key(op) => return self.read_key(op),
+            Op::Node { spec, .. } => {
+                let node = self.catalog_node(&spec.name).cloned().map(Row::Node);
+                node.ok_or_else(|| format!("node {:?} doesn't exist", spec.name))
+            }
+            Op::Service { node, spec, .. } => {
+                let service = self.catalog_service(node, &spec.id).cloned().map(Row::Service);
+                service.ok_or_else(|| format!("service {:?} on node {node:?} doesn't exist", spec.id))
+            }
+            Op::Check { node, spec, .. } => {
+                let check = self.catalog_check(node, &spec.id).cloned().map(Row::Check);
+                check.ok_or_else(|| format!("check {:?} on node {node:?} doesn't exist", spec.id))
+            }
+            Op::Invalid(why) => Err(why.to_string()),
+            _ => Err("this operation does not read".to_owned()),
+        };
+        row.map(|row| vec![row]).map_err(unmet)
+    }
+
+    /// Zero if it was never set.
+    pub fn marker(&self, name: &str) -> u64 {
+        self.objects.get::<Marker>(&key_of::<Marker>(name)).map_or(0, |marker| marker.value)
+    }
+}
+
+/// The results of all operations, or a refusal that names each failed operation.
+fn all_or_failures(results: impl Iterator<Item = Result<Vec<Row>, Rejection>>) -> Result<Vec<Row>, Rejection> {
+    let (mut rows, mut refusal) = (Vec::new(), Refusal::new(RefusalCode::Conflict, "the transaction was rolled back"));
+    for (index, result) in results.enumerate() {
+        match result {
+            Ok(more) => rows.extend(more),
+            Err(Rejection::Refused(failure)) => refusal = refusal.fact(&index.to_string(), failure.why),
+            Err(other) => refusal = refusal.fact(&index.to_string(), other),
+        }
+    }
+    if refusal.facts.is_empty() { Ok(rows) } else { Err(refusal.into()) }
+}
