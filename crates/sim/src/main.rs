@@ -53,10 +53,12 @@ enum Case {
     Grow,
     /// A cluster with ZooKeeper's clients
     Tree,
+    /// A cluster with Consul's clients
+    Consul,
 }
 
 /// How many seeds CI runs: always the same ones, and new ones after each change of the project.
-const CI: [(Case, u64, u64); 8] = [
+const CI: [(Case, u64, u64); 9] = [
     (Case::Member, 500, 150),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
@@ -65,6 +67,7 @@ const CI: [(Case, u64, u64); 8] = [
     (Case::Cluster, 200, 60),
     (Case::Grow, 100, 0),
     (Case::Tree, 20, 20),
+    (Case::Consul, 20, 20),
 ];
 
 impl Case {
@@ -83,6 +86,7 @@ impl Case {
             Self::Cluster => simulate(seed, cluster),
             Self::Grow => simulate(seed, Options { die_at: Some(seed), ..cluster }),
             Self::Tree => simulate(seed, Options { tree: true, ..cluster }),
+            Self::Consul => simulate(seed, Options { consul: true, ..cluster }),
         }
     }
 

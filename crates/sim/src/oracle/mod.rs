@@ -5,6 +5,7 @@
 //! reported.
 
 pub mod configs;
+pub mod consul;
 pub mod duties;
 pub mod grants;
 pub mod ledger;

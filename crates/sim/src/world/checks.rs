@@ -54,6 +54,9 @@ impl World {
             }
             self.guarantees.position(&n.name, machine, if self.options.alone { 2 } else { 8 })?;
             self.primitives.inspect(machine).map_err(|why| format!("{}: {why}", n.name))?;
+            if self.options.consul {
+                self.consul.oracle.inspect(machine).map_err(|why| format!("{}: {why}", n.name))?;
+            }
         }
         self.note_ended_sessions(node)?;
         let n = &mut self.nodes[node];

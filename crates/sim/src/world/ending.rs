@@ -64,7 +64,7 @@ impl World {
         for (key, history) in &self.histories {
             linear::check(history).map_err(|why| format!("key {}: {why}", key.escape_ascii()))?;
         }
-        Ok(())
+        self.consul.oracle.finish()
     }
 
     /// The members that must serve: all healthy members of the cluster.
@@ -145,6 +145,7 @@ impl World {
             self.counts.merge(&node.disk.counts());
         }
         self.counts.merge(&self.tree.oracle.counts);
+        self.counts.merge(&self.consul.oracle.counts);
         self.counts.measure("recovery in ms", self.recovery_ms);
         let sums = [
             ("events", self.step),

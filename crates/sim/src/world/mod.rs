@@ -20,6 +20,7 @@
 //! - `calls.rs`, `answers.rs`: the path of a call to a member and back, and the checks of its
 //!   answer.
 //! - `tree.rs`: ZooKeeper's clients and their door.
+//! - `consul.rs`: Consul's clients.
 //! - `duties.rs`: what a leader does by itself: schedules and health checks.
 //! - `faults.rs`, `folders.rs`, `members.rs`: faults of processes and networks, faults of data
 //!   folders, and changes of the members.
@@ -40,6 +41,7 @@ mod calls;
 mod checks;
 mod clients;
 mod cluster;
+mod consul;
 mod duties;
 mod ending;
 mod faults;
@@ -56,6 +58,7 @@ pub use bugs::{Bug, Door};
 pub use cluster::{Cluster, Fault, Played, play};
 pub use moments::{CallOutcome, Calls, Happened, Moment, Who};
 
+use self::consul::ConsulClients;
 use crate::oracle::ledger::Ledger;
 use crate::oracle::linear::Operation;
 use crate::oracle::primitives::Primitives;
@@ -87,6 +90,8 @@ pub struct Options {
     pub cast: Option<Cast>,
     /// Clients of the tree run beside the others.
     pub tree: bool,
+    /// Clients of Consul's API run beside the others.
+    pub consul: bool,
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
     pub spoil_request: Option<fn(&mut Door<'_>)>,
@@ -146,7 +151,7 @@ impl Shape {
         // numbers use primitives that keep things for a time.
         let (members, rest_s) = match seed % 36 {
             _ if options.alone => (1, 0),
-            _ if options.tree => (members, 0),
+            _ if options.tree || options.consul => (members, 0),
             3 => (members, *random.fork().pick(&[62, 660])),
             20 => (1, 3_700),
             _ => (members, 0),
@@ -197,6 +202,7 @@ struct World {
     calls: BTreeMap<u64, Call>,
     newest_call: u64,
     tree: TreeClients,
+    consul: ConsulClients,
     ledger: Ledger,
     guarantees: Guarantees,
     primitives: Primitives,
@@ -259,7 +265,7 @@ impl World {
             (0..shape.members).map(|n| Node::new(MemberId(101 + n as u64), &format!("n{n}"), &mut random)).collect();
         let clients = match options {
             Options { cast: Some(cast), .. } => cast.clients,
-            Options { die_at: Some(_), .. } | Options { tree: true, .. } => 2,
+            Options { die_at: Some(_), .. } | Options { tree: true, .. } | Options { consul: true, .. } => 2,
             _ => random.between(2, 5) as usize,
         };
         Self {
@@ -305,6 +311,9 @@ impl World {
         }
         if self.options.tree {
             self.start_tree_clients();
+        }
+        if self.options.consul {
+            self.start_consul_clients();
         }
         self.later(SECOND, Self::inject_fault);
         self.later(0, Self::run_duties);

@@ -302,7 +302,7 @@ impl World {
             return self.faulted(node, &fault);
         }
         let boot = self.nodes[node].boot;
-        self.nodes[node].jobs.extend(out.jobs);
+        self.nodes[node].jobs.extend(out.jobs.drain(..));
         if !self.nodes[node].working && !self.nodes[node].jobs.is_empty() {
             self.nodes[node].working = true;
             let delay = if self.random.chance(1, 20) { 300_000 } else { 8_000 };
@@ -310,6 +310,7 @@ impl World {
             self.later(delay, move |w| w.work(node, boot));
         }
         self.inspect(node)?;
+        self.consul_effects(&mut out);
         self.give_answers(node, out.answers)?;
         let when = out.wake_at.map_or(self.now + 100_000, |at| self.nodes[node].clock.when(at));
         let late = if self.random.chance(1, 200) { self.random.below(30_000) } else { self.random.below(300) };

@@ -563,6 +563,45 @@ fn honest_clients_of_the_tree_pass_and_reach_the_hard_cases() {
     }
 }
 
+// Clients of Consul.
+
+fn with_consul() -> Options {
+    Options { consul: true, ..Options::default() }
+}
+
+fn new_session<'a>(door: &'a mut Door<'_>) -> Option<&'a mut consul::NodeSession> {
+    let [Op::Consul(write)] = &mut door.txn.then[..] else { return None };
+    if let [consul::Op::SessionCreate(new)] = &mut write.ops[..] { Some(new) } else { None }
+}
+
+#[test]
+fn a_door_that_forgets_the_lock_delay() {
+    let spoil = |door: &mut Door<'_>| new_session(door).into_iter().for_each(|new| new.lock_delay_ns = 0);
+    caught_in(Options { spoil_request: Some(spoil), ..with_consul() }, 0..20, &["within the lock delay"]);
+}
+
+#[test]
+fn a_door_that_forgets_the_checks_of_a_session() {
+    let spoil = |door: &mut Door<'_>| new_session(door).into_iter().for_each(|new| new.checks.clear());
+    caught_in(Options { spoil_request: Some(spoil), ..with_consul() }, 0..20, &["outlives its check"]);
+}
+
+#[test]
+fn a_door_that_grants_a_key_that_is_held() {
+    let spoil = |_: &Txn, reply: &mut Reply| {
+        if let Ok([OpReply::Consul(answer)]) = reply.result.as_mut().map(|done| &mut done.results[..]) {
+            *answer = consul::Reply::Done(Vec::new());
+        }
+    };
+    caught_in(Options { spoil_answer: Some(spoil), ..with_consul() }, 0..20, &["two holders", "within the lock delay"]);
+}
+
+#[test]
+fn honest_clients_of_consul_pass_and_take_over_locks() {
+    let reports: Vec<_> = (0..6).map(|seed| run(seed, with_consul()).unwrap()).collect();
+    assert!(reports.iter().any(|report| report.counts.sum("grants after a lock delay") > 0));
+}
+
 // One member alone. Any check may notice that its folder has changed.
 
 #[test]

@@ -1,0 +1,89 @@
+//! Checks the promises of locks and sessions to Consul's clients.
+//!
+//! - A key has one holder: it is granted again only after a release, or after the holder's session
+//!   has ended.
+//! - After such an end, it is not granted within that session's lock delay.
+//! - No session lives without its node, or with one of its checks critical or gone.
+//! - No key names a session that has ended.
+//!
+//! The check keeps its own record of what clients have asked for, and of when it last saw each
+//! session alive.
+
+use crate::trace::Counts;
+use std::collections::{BTreeMap, BTreeSet};
+use tenure_machine::consul::{KeyOp, KeyVerb, NodeSession, Op, Uuid};
+use tenure_machine::{Health, LogTime, Machine, Revision};
+
+#[derive(Default)]
+pub struct Holders {
+    /// As their clients have asked for them.
+    sessions: BTreeMap<Uuid, NodeSession>,
+    /// The newest state in which a session was alive.
+    last_alive: BTreeMap<Uuid, (Revision, LogTime)>,
+    /// The earliest log time at which a member had this revision.
+    reached: BTreeMap<Revision, LogTime>,
+    /// Acknowledged grants by key, and the releases that were sent.
+    grants: BTreeMap<Box<str>, BTreeSet<(Revision, Uuid)>>,
+    released: BTreeSet<(Box<str>, Uuid)>,
+    pub counts: Counts,
+}
+
+impl Holders {
+    /// A client is about to send this.
+    pub fn sent(&mut self, op: &Op) {
+        match op {
+            Op::SessionCreate(session) => drop(self.sessions.insert(session.id, session.clone())),
+            Op::Key(KeyOp { verb: KeyVerb::Unlock, key, session: Some(session), .. }) => {
+                self.released.insert((key.clone(), *session));
+            }
+            _ => {}
+        }
+    }
+
+    pub fn granted(&mut self, key: &str, session: Uuid, at: Revision) {
+        self.counts.add("grants of Consul's locks", 1);
+        self.grants.entry(key.into()).or_default().insert((at, session));
+    }
+
+    /// Checks the state of a member.
+    pub fn inspect(&mut self, machine: &Machine) -> Result<(), String> {
+        let now = (machine.revision(), machine.stamp());
+        self.reached.entry(now.0).and_modify(|at| *at = now.1.min(*at)).or_insert(now.1);
+        for NodeSession { id, node, checks, .. } in
+            self.sessions.values().filter(|it| machine.node_session(it.id).is_some())
+        {
+            self.last_alive.entry(*id).and_modify(|last| *last = now.max(*last)).or_insert(now);
+            if machine.catalog_node(node).is_none() || machine.session(id.session()).is_none() {
+                return Err(format!("session {id} lives without its node {node} at {}", now.0));
+            }
+            let is_up =
+                |check: &str| machine.catalog_check(node, check).is_some_and(|it| it.result.status != Health::Critical);
+            if let Some(check) = checks.iter().find(|check| !is_up(check)) {
+                return Err(format!("session {id} outlives its check {check} at {}", now.0));
+            }
+        }
+        match machine.pairs("").find(|pair| pair.holder.is_some_and(|id| machine.node_session(id).is_none())) {
+            Some(pair) => Err(format!("{pair:?} is held by a session that has ended")),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks all grants, at the end of a run.
+    pub fn finish(&mut self) -> Result<(), String> {
+        for (key, grants) in &self.grants {
+            for ((_, old), (at, new)) in grants.iter().zip(grants.iter().skip(1)) {
+                let is_taken_over = old != new && !self.released.contains(&(key.clone(), *old));
+                let Some((revision, stamp)) = self.last_alive.get(old).filter(|_| is_taken_over) else { continue };
+                if revision >= at {
+                    return Err(format!("key {key} has two holders at {at}: {old} and {new}"));
+                }
+                let delay_ms = self.sessions[old].lock_delay_ns / 1_000_000;
+                if self.reached.range(at..).next().is_some_and(|(_, granted)| *granted < stamp.plus(delay_ms)) {
+                    return Err(format!("key {key} was granted at {at}, within the lock delay of {old}"));
+                }
+                self.counts.add("grants after a lock delay", (delay_ms > 0).into());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,157 @@
+//! Consul's clients: each has a node with a service and a check, and a session that competes for a
+//! few locks. `crate::oracle::consul` has the checks.
+//!
+//! A client sends each request to any member, and does not wait for the answer. Now and then it
+//! abandons its session, fails its check, or removes its service or its node.
+//!
+//! # Limits
+//!
+//! The door of the server is not run here: `tests/consul` tests it.
+
+use super::{Door, World};
+use crate::oracle::consul::Holders;
+use crate::random::Random;
+use std::collections::BTreeMap;
+use tenure_machine::consul::{self, *};
+use tenure_machine::{Health, OpReply, Revision, Ticket, Txn};
+use tenure_replica::{Answer, Effects};
+
+const CLIENTS: usize = 4;
+const KEYS: [&str; 2] = ["a", "b"];
+const SERVICE: &str = "web";
+const CHECK: &str = "alive";
+
+#[derive(Default)]
+pub(super) struct ConsulClients {
+    /// The session that each client uses, once its creation was acknowledged.
+    sessions: [Option<Uuid>; CLIENTS],
+    /// `None` for a renewal.
+    tickets: BTreeMap<Ticket, (usize, Option<Op>)>,
+    pub(super) oracle: Holders,
+}
+
+impl World {
+    pub(super) fn start_consul_clients(&mut self) {
+        (0..CLIENTS).for_each(|client| self.later(200_000, move |w| w.use_consul(client)));
+    }
+
+    fn use_consul(&mut self, client: usize) -> Result<(), String> {
+        if self.healing {
+            return Ok(());
+        }
+        self.soon(250_000, move |w| w.use_consul(client));
+        let node = self.random.index(self.nodes.len());
+        let ops = draw_ops(client, &mut self.consul.sessions[client], &mut self.random);
+        let n = &mut self.nodes[node];
+        let Some(member) = n.member.as_mut().filter(|_| !n.paused) else { return Ok(()) };
+        for op in ops {
+            self.consul.oracle.sent(&op);
+            let mut txn = Txn::of(tenure_machine::Op::Consul(Write::of(op.clone())));
+            if let Some(spoil) = self.options.spoil_request {
+                spoil(&mut Door {
+                    machine: member.machine(),
+                    wall_ms: 0,
+                    attempt: 1,
+                    txn: &mut txn,
+                    first: Vec::new(),
+                });
+            }
+            self.consul.tickets.extend(member.submit(txn).ok().map(|ticket| (ticket, (client, Some(op)))));
+        }
+        if let Some(session) = self.consul.sessions[client] {
+            self.consul.tickets.insert(member.renew(session.session(), 0), (client, None));
+        }
+        self.poll_soon(node);
+        Ok(())
+    }
+
+    /// Takes the answers that are for Consul's clients.
+    pub(super) fn consul_effects(&mut self, out: &mut Effects) {
+        let ConsulClients { sessions, tickets, oracle } = &mut self.consul;
+        out.answers.retain_mut(|(ticket, answer)| {
+            let Some((client, op)) = tickets.remove(ticket) else { return true };
+            let (Some(op), Answer::Done(reply)) = (op, &mut *answer) else {
+                sessions[client].take_if(|_| matches!(answer, Answer::Renewed(Err(_))));
+                return false;
+            };
+            self.options.spoil_answer.iter().for_each(|spoil| spoil(&Txn::default(), reply));
+            let results = reply.result.as_ref().map_or(&[][..], |done| &done.results);
+            match (op, results) {
+                (Op::SessionCreate(new), [_]) => sessions[client] = Some(new.id),
+                (
+                    Op::Key(KeyOp { verb: KeyVerb::Lock, key, session: Some(session), .. }),
+                    [OpReply::Consul(consul::Reply::Done(_))],
+                ) => {
+                    oracle.granted(&key, session, reply.revision);
+                }
+                _ => {}
+            }
+            false
+        });
+    }
+}
+
+fn draw_ops(client: usize, session: &mut Option<Uuid>, random: &mut Random) -> Vec<Op> {
+    let node: Box<str> = format!("node-{client}").into();
+    let request = |request| Op::Agent { node: node.clone(), request };
+    let beat =
+        |status| request(AgentOp::Heartbeat { check: CHECK.into(), result: CheckResult { status, output: "".into() } });
+    let Some(id) = *session else {
+        let mut ops = registration(&node, random);
+        return ops.drain(..).chain([beat(Health::Passing), new_session(&node, random)]).collect();
+    };
+    let key = |verb, random: &mut Random| {
+        Op::Key(KeyOp {
+            session: Some(id),
+            value: [random.u32() as u8].into(),
+            ..KeyOp::new(verb, random.pick::<&str>(&KEYS))
+        })
+    };
+    let op = match random.weighted(&[30, 2, 2, 12, 1, 1, 1, 1, 1]) {
+        0 => key(KeyVerb::Lock, random),
+        1 => key(KeyVerb::Unlock, random),
+        2 => key(KeyVerb::Set, random),
+        3 => beat(Health::Passing),
+        4 => beat(Health::Critical),
+        5 => request(AgentOp::RemoveService(SERVICE.into())),
+        6 => Op::Node { verb: Verb::Delete(None), spec: NodeSpec { name: node.clone(), ..NodeSpec::default() } },
+        7 => Op::SessionDestroy(id),
+        _ => {
+            *session = None;
+            return Vec::new();
+        }
+    };
+    vec![op]
+}
+
+/// The node, and its service with a check whose heartbeats are often late.
+fn registration(node: &str, random: &mut Random) -> Vec<Op> {
+    let spec = NodeSpec { name: node.into(), address: "10.0.0.1".into(), ..NodeSpec::default() };
+    let agent = Agent { session: Uuid { bytes: random.bytes() }, is_member: false, leave_after_ms: 2_000 };
+    let service = ServiceSpec { id: SERVICE.into(), name: SERVICE.into(), weights: (1, 1), ..ServiceSpec::default() };
+    let runner = Runner::Ttl(random.between(1_000, 4_000));
+    let check = CheckSpec {
+        id: CHECK.into(),
+        service: SERVICE.into(),
+        runner,
+        deregister_after_ms: 1_000,
+        ..CheckSpec::default()
+    };
+    let checks = vec![(check, CheckResult { status: Health::Passing, output: "".into() })];
+    let request = AgentOp::AddService { spec: service, checks, replaces: true };
+    vec![Op::Attach { spec, agent, port: 0 }, Op::Agent { node: node.into(), request }]
+}
+
+fn new_session(node: &str, random: &mut Random) -> Op {
+    Op::SessionCreate(NodeSession {
+        id: Uuid { bytes: random.bytes() },
+        name: "".into(),
+        node: node.into(),
+        lock_delay_ns: *random.pick(&[0, 300, 1_500]) * 1_000_000,
+        deletes: random.coin(),
+        ttl_ms: *random.pick(&[0, 1_000, 1_000, 1_000]),
+        checks: [SERF_CHECK, CHECK][..random.index(3)].iter().map(|id| (*id).into()).collect(),
+        details: "".into(),
+        created: Revision(0),
+    })
+}
