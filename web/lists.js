@@ -131,7 +131,8 @@ function otherLeader() {
 }
 
 export function lease(ms) {
-  if (Number(ms) > 0) return left(ms);
+  // A session of Consul's clients may have no TTL.
+  if (Number(ms) > 0) return ms > 1e15 ? "no limit" : left(ms);
   const leader = otherLeader();
   return leader ? h("small", {}, `known only to the leader, ${leader.name}`) : null;
 }

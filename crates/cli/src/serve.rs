@@ -58,6 +58,21 @@ pub(crate) struct ServeArgs {
     /// Most connections to the port for ZooKeeper from one address [default: all that the port has]
     #[arg(long, env = "TENURE_ZOOKEEPER_MAX_CLIENT_CONNECTIONS", value_name = "N")]
     zookeeper_max_client_connections: Option<NonZeroU32>,
+    /// Address for clients of Consul, such as 127.0.0.1:8500
+    #[arg(long, env = "TENURE_CONSUL", value_name = "HOST:PORT")]
+    consul: Option<String>,
+    /// Address for DNS questions about services and nodes, such as 127.0.0.1:8600
+    ///
+    /// It needs no login: everyone who reaches it can look up the services of the default
+    /// namespace.
+    #[arg(long, env = "TENURE_DNS", value_name = "HOST:PORT")]
+    dns: Option<String>,
+    /// Name of the datacenter, for clients of Consul and in DNS; use the same on all members
+    #[arg(long, env = "TENURE_CONSUL_DATACENTER", default_value = "dc1", value_name = "NAME")]
+    consul_datacenter: String,
+    /// Answer every blocking query of Consul's clients within this time
+    #[arg(long, env = "TENURE_CONSUL_MAX_WAIT", default_value = "10m", value_parser = duration, value_name = "DURATION")]
+    consul_max_wait: Duration,
     /// Address that clients should use [default: the listen address]
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST:PORT")]
     advertise: Option<String>,
@@ -434,7 +449,7 @@ pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
         max_txn_answer_bytes max_watch_streams auth_token auth_token_ttl bcrypt_cost audit_log audit_reads
         audit_required election_timeout heartbeat snapshot_log_bytes disk_reserve history history_revisions
         watch_progress_interval check_networks zookeeper_min_session_timeout zookeeper_max_session_timeout
-        zookeeper_max_client_connections
+        zookeeper_max_client_connections consul dns consul_datacenter consul_max_wait
     })
 }
 
@@ -512,6 +527,12 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         StartError::AddressInUse { flag: "--zookeeper", .. } => Some("is a ZooKeeper still running there?"),
         StartError::Listen { flag: "--zookeeper", .. } => {
             Some("the port for ZooKeeper's clients needs an address of this machine")
+        }
+        StartError::AddressInUse { flag: "--consul" | "--dns", .. } => {
+            Some("is a Consul still running there? --consul HOST:PORT and --dns HOST:PORT choose other addresses")
+        }
+        StartError::Listen { flag: "--consul" | "--dns", .. } => {
+            Some("--consul and --dns must name addresses of this machine")
         }
         StartError::AddressInUse { .. } => {
             Some("each member on a machine needs its own --peer-listen HOST:PORT, and the others must know it")

@@ -46,6 +46,8 @@ fn row(it: &v1::Session) -> Vec<String> {
     let host = it.metadata.get("host").map_or("", String::as_str);
     let kind = if it.lease { "etcd lease" } else { "session" };
     let [ttl, left, age] = [it.ttl_ms, it.remaining_ms, it.age_ms].map(span_ms);
+    let [ttl, left] =
+        [ttl, left].map(|time| if it.ttl_ms >= tenure_machine::ENDLESS_MS { "-".to_owned() } else { time });
     row![it.id, it.token, it.name, host, ttl, left, age, it.owned_count, kind]
 }
 

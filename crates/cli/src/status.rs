@@ -129,6 +129,8 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     print_table("NAME, ENDPOINT, ROLE, STATE, LAG, MEMORY, DISK FREE, UPTIME", rows);
     let ports = members.iter().filter_map(|member| Some((&member.name, answer_of(member)?.zookeeper.as_ref()?)));
     print_zookeeper(&ports.collect::<Vec<_>>());
+    let ports = members.iter().filter_map(|member| Some((&member.name, answer_of(member)?.consul.as_ref()?)));
+    print_consul(&ports.collect::<Vec<_>>());
     for probe in all.iter().filter(|probe| probe.answer.is_err() && !members.iter().any(|m| m.name == probe.name)) {
         out!("{}: no answer ({})", probe.endpoint, probe.answer.as_ref().err().map_or("", String::as_str));
     }
@@ -158,6 +160,26 @@ fn print_zookeeper(members: &[(&String, &v1::ZookeeperStatus)]) {
         row![name, address, it.connections, it.watches, it.nodes]
     });
     print_table("NAME, ZOOKEEPER, CONNECTIONS, WATCHES, NODES", rows);
+}
+
+/// A row for each member that has a port for Consul's clients or for DNS.
+fn print_consul(members: &[(&String, &v1::ConsulStatus)]) {
+    /// An application that needs this many is probably leaving them behind.
+    const MANY_SESSIONS: u64 = 1_000;
+    let with_port = || members.iter().filter(|(_, it)| !it.address.is_empty() || !it.dns_address.is_empty());
+    if with_port().next().is_some() {
+        out!();
+        let port = |address: &String| if address.is_empty() { "no port".to_owned() } else { address.clone() };
+        print_table(
+            "NAME, CONSUL, DNS",
+            with_port().map(|(name, it)| row![name, port(&it.address), port(&it.dns_address)]),
+        );
+    }
+    if let Some((_, it)) = members.iter().find(|(_, it)| it.endless_sessions >= MANY_SESSIONS) {
+        let (node, address) = (&it.endless_node, if it.address.is_empty() { "127.0.0.1:8500" } else { &it.address });
+        out!("node {node} has {} sessions of Consul without a TTL. To end them:", it.endless_sessions);
+        out!("  curl -X PUT {}", quoted(&format!("http://{address}/v1/session/destroy?node={node}")));
+    }
 }
 
 /// The voters that do not serve, sorted by name. `answers` returns whether a member has answered

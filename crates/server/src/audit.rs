@@ -100,6 +100,7 @@ fn what(path: &str) -> What {
         "/tenure.v1.Access/Logout"
         | "/etcdserverpb.Maintenance/Snapshot"
         | "/etcdserverpb.Maintenance/Alarm"
+        | "/consul/Snapshot"
         | "/tenure.v1.Snapshots/Save" => What::Notable,
         _ if Look::PATHS.contains(&path) => What::Read,
         _ if Change::PATHS.iter().any(|(known, _)| *known == path) && method != "Heartbeat" => What::Change,

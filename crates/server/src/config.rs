@@ -1,5 +1,6 @@
 //! The settings of a member. `startup.rs` checks them and derives what each part needs.
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
@@ -35,6 +36,15 @@ pub struct Config {
     pub zookeeper_max_session_timeout: Duration,
     /// Connections to that port from one address. `None`: as many as the port has places.
     pub zookeeper_max_client_connections: Option<NonZeroU32>,
+    /// Where clients of Consul connect, and where DNS is served.
+    pub consul: Option<String>,
+    pub dns: Option<String>,
+    pub consul_datacenter: String,
+    /// Every blocking query is answered within this time.
+    pub consul_max_wait: Duration,
+    /// The id and the metadata of this member's node, from Consul's configuration file.
+    pub consul_node_id: Option<String>,
+    pub consul_node_meta: BTreeMap<String, String>,
     /// The address for clients; the listen address if `None`.
     pub advertise: Option<String>,
     /// Where other members connect. The port is opened once there are any.
@@ -117,6 +127,12 @@ impl Default for Config {
             zookeeper_min_session_timeout: Duration::from_secs(4),
             zookeeper_max_session_timeout: Duration::from_secs(40),
             zookeeper_max_client_connections: None,
+            consul: None,
+            dns: None,
+            consul_datacenter: "dc1".to_owned(),
+            consul_max_wait: Duration::from_secs(600),
+            consul_node_id: None,
+            consul_node_meta: BTreeMap::new(),
             advertise: None,
             peer_listen: "127.0.0.1:2380".to_owned(),
             peer_advertise: None,

@@ -17,7 +17,7 @@ use crate::limits::places::{Full, Holder, Place, Places};
 use crate::limits::probe_targets::Targets;
 use crate::limits::rates::Rates;
 use crate::limits::shared::SharedValues;
-use crate::metrics::{WatchFacts, ZooKeeperFacts};
+use crate::metrics::{ConsulFacts, WatchFacts, ZooKeeperFacts};
 use crate::peers::{PeerTls, Peers};
 use crate::reach;
 
@@ -118,6 +118,7 @@ pub(crate) struct Settings {
     pub(crate) watch_progress: Duration,
     pub(crate) watches: WatchFacts,
     pub(crate) zookeeper: ZooKeeperFacts,
+    pub(crate) consul: ConsulFacts,
     pub(crate) shared_values: Arc<SharedValues>,
 }
 
@@ -133,9 +134,9 @@ pub(crate) fn settings(
     let peer_listen = reach::resolve(&config.peer_listen).ok();
     let own_ports = [address.port(), peer_listen.map_or(0, |address| address.port())];
     let election_ms = config.election_timeout.as_millis() as u64;
-    // That port may face other machines even if the other one does not.
-    let zookeeper = config.zookeeper.as_deref().filter(|_| config.as_zookeeper.is_none());
-    let zookeeper = zookeeper.and_then(|address| reach::resolve(address).ok());
+    // These ports may face other machines even if Tenure's own does not.
+    let zookeeper = config.zookeeper.iter().filter(|_| config.as_zookeeper.is_none());
+    let others = zookeeper.chain(&config.consul).filter_map(|address| reach::resolve(address).ok());
     Settings {
         name: config.name.clone(),
         label: config.label.clone(),
@@ -158,13 +159,14 @@ pub(crate) fn settings(
         started: std::time::Instant::now(),
         applying,
         logins,
-        needs_users: zookeeper.into_iter().chain([address]).any(|address| needs_users(config, address)),
+        needs_users: others.chain([address]).any(|address| needs_users(config, address)),
         strict_reconfig: config.as_etcd.as_ref().is_some_and(|etcd| etcd.strict_reconfig),
         audit,
         rates: Rates::default(),
         fragment_bytes: config.max_request_bytes as usize + MESSAGE_OVERHEAD_BYTES,
         watch_progress: config.watch_progress_interval,
         zookeeper: ZooKeeperFacts::default(),
+        consul: ConsulFacts::default(),
         watches: WatchFacts::default(),
         shared_values: Arc::default(),
     }

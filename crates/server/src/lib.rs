@@ -58,6 +58,23 @@ pub use crate::server::Server;
 pub use crate::sites::Sites;
 pub use crate::startup::StartError;
 
+/// What `tenure agent` needs of Consul's API.
+pub mod consul {
+    pub use crate::doors::consul::dns::{DnsPort, Resolver, Transport};
+    pub use crate::doors::consul::{AGENT_HEADER, CONSUL_VERSION, NO_LEADER};
+    pub use crate::duties::probes::{ProbedCheck, Probes, Reporter};
+    pub use crate::reach::source_for;
+    pub use tenure_machine::consul::CheckResult;
+
+    /// Opens the port that a flag names.
+    ///
+    /// # Errors
+    /// If the address is not valid or not free.
+    pub fn listen(address: &str, flag: &'static str) -> Result<tokio::net::TcpListener, crate::StartError> {
+        crate::reach::listen(crate::reach::resolve(address)?, flag)
+    }
+}
+
 /// Locks a mutex, even if a thread has panicked while it had the lock. No data here is left half
 /// changed then.
 pub(crate) fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {

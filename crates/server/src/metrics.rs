@@ -19,6 +19,19 @@ pub(crate) struct WatchFacts {
     pub(crate) events: AtomicU64,
 }
 
+/// Where this member serves clients of Consul, and DNS.
+#[derive(Debug, Default)]
+pub(crate) struct ConsulFacts {
+    pub(crate) address: std::sync::OnceLock<std::net::SocketAddr>,
+    pub(crate) dns_address: std::sync::OnceLock<std::net::SocketAddr>,
+}
+
+impl ConsulFacts {
+    pub(crate) fn is_used(&self) -> bool {
+        self.address.get().or(self.dns_address.get()).is_some()
+    }
+}
+
 /// Counters of the port for ZooKeeper's clients.
 #[derive(Debug, Default)]
 pub(crate) struct ZooKeeperFacts {

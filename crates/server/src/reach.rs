@@ -133,7 +133,7 @@ fn own_ip(v6: bool) -> IpAddr {
 
 /// The address from which this machine speaks to another one. No packet is sent: the system only
 /// chooses a route.
-pub(crate) fn source_for(target: IpAddr) -> io::Result<IpAddr> {
+pub fn source_for(target: IpAddr) -> io::Result<IpAddr> {
     let any = if target.is_ipv4() { IpAddr::V4(Ipv4Addr::UNSPECIFIED) } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0))?;
     socket.connect((target, 9))?;

@@ -29,10 +29,12 @@ use crate::core::disk_fs::FsDisk;
 use crate::core::driver::{Driver, Ending, PeerDoor};
 use crate::core::handle::View;
 use crate::core::{absence, majority};
+use crate::doors::consul::Consul;
+use crate::doors::consul::dns::DnsPort;
 use crate::doors::http::Front;
 use crate::doors::zookeeper::ZooKeeper;
 use crate::doors::{audited, etcd, native};
-use crate::duties::{checks, schedules};
+use crate::duties::{checks, probes, schedules};
 use crate::front::{self, DoorTls};
 use crate::peers::trust::{Settled, Trust};
 use crate::peers::{Limits, Peers};
@@ -74,6 +76,11 @@ impl Server {
         let audit = open_audit(&config)?;
         let listener = reach::listen(address, "--listen")?;
         let address = listener.local_addr().map_err(|error| StartError::Listen { address, flag: "--listen", error })?;
+        let consul_port = consul_listener(&config)?;
+        let dns_port = match &config.dns {
+            Some(address) => Some(DnsPort::bind(address).await?),
+            None => None,
+        };
         let (more, for_metrics) = as_etcd::listeners(&config)?;
         let mut disk = FsDisk::open(&config.data_dir, config.fsync)?;
         as_etcd::settle(&mut config, &mut disk).await?;
@@ -145,6 +152,7 @@ impl Server {
         tasks.push(tokio::spawn(absence::watch(own.handle.clone(), peers.clone())));
         if config.active_checks {
             tasks.push(tokio::spawn(checks::run(own.clone())));
+            tasks.push(tokio::spawn(probes::run(own.clone())));
         }
         tasks.push(tokio::spawn(schedules::run(own.clone())));
         tasks.push(tokio::spawn(majority::watch_leader(own.clone())));
@@ -153,7 +161,31 @@ impl Server {
         let front = front(&config, &own_peer, tls, &context, audit.as_ref())?;
         let pages = front.pages();
         let clients = std::iter::once(listener).chain(more).map(|listener| (front.clone(), listener));
-        let all: Vec<_> = clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
+        let mut all: Vec<_> =
+            clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
+        let consul = Arc::new(Consul::new(context.clone(), &config, consul_port.as_ref().map(|(address, _)| *address)));
+        front.mount_consul(consul.clone());
+        if let Some((address, listener)) = consul_port {
+            tracing::info!("clients of Consul connect to {address}");
+            context.settings.consul.address.get_or_init(|| address);
+            let tls = door_tls(
+                &config,
+                address,
+                takes_plain_text(&config, address),
+                &own_peer,
+                &context.settings,
+                is_joining,
+            )?;
+            all.push((front.for_consul(tls), listener));
+        }
+        if let Some(port) = dns_port {
+            tracing::info!("DNS for the domain `consul` is served on {}", port.address);
+            context.settings.consul.dns_address.get_or_init(|| port.address);
+            tasks.push(tokio::spawn(port.serve(consul.clone().resolver())));
+        }
+        if context.settings.consul.is_used() {
+            tasks.push(tokio::spawn(consul.keep_node()));
+        }
         let (stop_front, stopped) = oneshot::channel::<()>();
         let stopped = async { drop(stopped.await) }.boxed().shared();
         let mut serving: Vec<BoxFuture<'static, io::Result<()>>> = Vec::new();
@@ -301,6 +333,15 @@ fn zookeeper_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener
     let address = listener.local_addr().unwrap_or(address);
     tracing::info!("clients of ZooKeeper connect to {address}");
     Ok(Some((address, listener)))
+}
+
+/// The port for Consul's clients, if there is one.
+fn consul_listener(config: &Config) -> Result<Option<(SocketAddr, TcpListener)>, StartError> {
+    let Some(address) = &config.consul else { return Ok(None) };
+    let address = reach::resolve(address)?;
+    check_clients(config, address)?;
+    let listener = reach::listen(address, "--consul")?;
+    Ok(Some((listener.local_addr().unwrap_or(address), listener)))
 }
 
 /// Certificates that only the operator can renew.

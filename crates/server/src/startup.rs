@@ -79,6 +79,10 @@ pub(crate) fn check(config: &Config, is_secure: bool) -> Result<(), StartError> 
     if let Err(why) = sites::check(&config.allowed_hosts).and(Targets::new(&config.check_networks, [0; 2]).map(drop)) {
         return wrong(&why);
     }
+    let is_label = |name: &str| name.bytes().all(|it| it.is_ascii_alphanumeric() || b"-_".contains(&it));
+    if !(1..64).contains(&config.consul_datacenter.len()) || !is_label(&config.consul_datacenter) {
+        return wrong("--consul-datacenter must have 1 to 63 letters, digits, `-` and `_`");
+    }
     let (shortest, longest) = (config.zookeeper_min_session_timeout, config.zookeeper_max_session_timeout);
     if shortest.as_millis() == 0 || shortest > longest || longest.as_millis() > i32::MAX as u128 {
         return wrong("--zookeeper-min-session-timeout must be between 1ms and the maximum, which is at most 24d");

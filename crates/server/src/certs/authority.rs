@@ -177,6 +177,17 @@ impl Authority {
     }
 }
 
+/// The id and the PEM of a root that belongs to the cluster, and whose key never signs another
+/// certificate.
+pub(crate) fn idle_root(secret: &ClusterSecret) -> Result<(String, String), String> {
+    let authority = Authority::of(&ClusterSecret(secret.derive(b"tenure idle root")))?;
+    let mut params = CertificateParams::default();
+    params.distinguished_name = named(name(&authority.key));
+    params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Constrained(0));
+    let certificate = params.self_signed(authority.issuer.key()).map_err(|error| error.to_string())?;
+    Ok((format!("{:016x}", authority.mark()), certificate.pem()))
+}
+
 /// The member that a certificate was made for; `None` if it is for something else.
 pub(crate) fn member_of(certificate: &CertificateDer<'_>) -> Option<MemberId> {
     let certificate = webpki::EndEntityCert::try_from(certificate).ok()?;

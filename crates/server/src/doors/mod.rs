@@ -1,6 +1,7 @@
 //! The APIs of a member: etcd's and the native one over gRPC, JSON over HTTP for both, and pages.
 
 pub(crate) mod audited;
+pub(crate) mod consul;
 pub(crate) mod etcd;
 pub(crate) mod health;
 pub(crate) mod http;

@@ -22,10 +22,10 @@ use std::time::Duration;
 
 use bytes::{BufMut, Bytes, BytesMut};
 use prost::Message as _;
-use tenure_machine::{Health, NamespaceId, Op, Probed, ProbedInstance, Revision, Txn};
+use tenure_machine::{Health, Machine, NamespaceId, Op, Probed, ProbedInstance, Revision, Txn};
 use tenure_replica::is_loopback;
 use tenure_wire::tenure::v1::{self, service_check::Kind};
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
@@ -36,8 +36,8 @@ use crate::call::{FRAME_HEAD, frame_message};
 use crate::core::handle::View;
 use crate::limits::probe_targets::Targets;
 
-const CHECK_EVERY: Duration = Duration::from_millis(200);
-const PROBES_MAX: usize = 256;
+pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
+pub(super) const PROBES_MAX: usize = 256;
 /// Instances that one query reads.
 const PAGE: usize = 1_000;
 /// The most that is read of an HTTP answer to find its status.
@@ -54,7 +54,18 @@ type Name = (NamespaceId, Box<str>, Box<str>);
 type Known = (Health, Box<str>);
 
 /// The result of a probe: passing or warning, or why it failed.
-type Found = Result<Health, String>;
+pub(super) type Found = Result<Health, String>;
+
+/// A connection, with or without TLS.
+pub(super) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
+
+/// Whether the members are on several machines, so that loopback means another one to each.
+pub(crate) fn is_spread(machine: &Machine) -> bool {
+    let members = || machine.members().filter(|member| member.is_live());
+    members().count() > 1 && members().any(|member| !is_loopback(&member.peer))
+}
 
 /// Probes while this member leads, until the server ends.
 pub(crate) async fn run(context: Context) {
@@ -82,10 +93,8 @@ impl Runner {
     /// refused, nothing changes: results are checked by their term in any case.
     async fn refresh(&mut self) {
         let look = |view: &View<'_>| {
-            let members = || view.machine.members().filter(|member| member.is_live());
-            let is_spread = members().count() > 1 && members().any(|member| !is_loopback(&member.peer));
             let led = view.member.is_leader().then(|| (view.member.leader().1, view.machine.probes_version()));
-            (led, is_spread)
+            (led, is_spread(view.machine))
         };
         let Ok((led, is_spread)) = self.context.query(true, look).await else { return };
         self.is_spread.store(is_spread, Ordering::Relaxed);
@@ -223,8 +232,8 @@ impl Target {
             let target = targets.find(address, *port, is_spread).await?;
             let stream = TcpStream::connect(target).await.map_err(|error| format!("TCP: {}", word_of(&error)))?;
             match &check.kind {
-                Some(Kind::Http(it)) => http(stream, address, *port, &it.path).await,
-                Some(Kind::Grpc(it)) => grpc(stream, &it.service).await,
+                Some(Kind::Http(it)) => http(Box::new(stream), &request(address, *port, &it.path)).await,
+                Some(Kind::Grpc(it)) => grpc(Box::new(stream), &it.service).await,
                 // For TCP, a connection is enough.
                 _ => Ok(Health::Passing),
             }
@@ -245,7 +254,7 @@ fn jitter((namespace, service, id): &Name, salt: u64) -> u64 {
 }
 
 /// Describes the error of a connection.
-fn word_of(error: &std::io::Error) -> &'static str {
+pub(super) fn word_of(error: &std::io::Error) -> &'static str {
     use std::io::ErrorKind::{ConnectionRefused, HostUnreachable, NetworkUnreachable, TimedOut};
     match error.kind() {
         ConnectionRefused => "refused",
@@ -255,14 +264,18 @@ fn word_of(error: &std::io::Error) -> &'static str {
     }
 }
 
-async fn http(mut stream: TcpStream, address: &str, port: u16, path: &str) -> Found {
+fn request(address: &str, port: u16, path: &str) -> String {
     let host = if address.contains(':') { format!("[{address}]") } else { address.to_owned() };
-    let request = format!(
+    format!(
         "GET {path} HTTP/1.1\r\nHost: {host}:{port}\r\nUser-Agent: tenure-check/{}\r\nAccept: */*\r\nConnection: close\r\n\r\n",
         env!("CARGO_PKG_VERSION")
-    );
+    )
+}
+
+pub(super) async fn http(mut stream: Box<dyn Stream>, request: &str) -> Found {
     let failed = |error: std::io::Error| format!("HTTP: {}", word_of(&error));
     stream.write_all(request.as_bytes()).await.map_err(failed)?;
+    stream.flush().await.map_err(failed)?;
     let mut head = BytesMut::with_capacity(512);
     while !head.contains(&b'\n') {
         if head.len() >= HEAD_BYTES_MAX || stream.read_buf(&mut head).await.map_err(failed)? == 0 {
@@ -292,7 +305,7 @@ fn failed(_: h2::Error) -> String {
     "gRPC: no answer over HTTP/2".to_owned()
 }
 
-async fn grpc(stream: TcpStream, service: &str) -> Found {
+pub(super) async fn grpc(stream: Box<dyn Stream>, service: &str) -> Found {
     let mut settings = h2::client::Builder::new();
     settings.enable_push(false).max_header_list_size(HEADER_BYTES_MAX);
     let (client, connection) = settings.handshake(stream).await.map_err(failed)?;
@@ -420,7 +433,7 @@ mod tests {
                 std::future::pending::<()>().await;
             };
             tokio::select! {
-                found = async { grpc(TcpStream::connect(address).await.unwrap(), "").await } => found.unwrap_err(),
+                found = async { grpc(Box::new(TcpStream::connect(address).await.unwrap()), "").await } => found.unwrap_err(),
                 () = serve => unreachable!(),
             }
         };

@@ -3,4 +3,5 @@
 
 pub(crate) mod calendar;
 pub(crate) mod checks;
+pub(crate) mod probes;
 pub(crate) mod schedules;

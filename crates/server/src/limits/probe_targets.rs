@@ -71,8 +71,7 @@ impl Targets {
             return Err(format!("{target} is an address that is never probed"));
         }
         let caller = caller.map(|caller| caller.to_canonical());
-        let is_own = caller.is_some_and(|caller| caller == target || is_local(caller) && is_local(target));
-        if is_own || self.allows(target) {
+        if self.permits(target, caller) {
             return Ok(());
         }
         let caller = caller.map_or_else(|| "unknown".to_owned(), |caller| caller.to_string());
@@ -104,6 +103,29 @@ impl Targets {
             return Err("this is the member itself, which does not probe itself".to_owned());
         }
         Ok(SocketAddr::new(found, port))
+    }
+
+    /// The addresses of a host that may be probed for the caller that has registered it.
+    pub(crate) async fn find_for(
+        &self,
+        host: &str,
+        port: u16,
+        caller: Option<IpAddr>,
+    ) -> Result<Vec<SocketAddr>, String> {
+        let mut found = match host.parse::<IpAddr>() {
+            Ok(address) => vec![address.to_canonical()],
+            Err(_) => look_up(host.to_owned()).await.map_err(|_| "unknown host name".to_owned())?,
+        };
+        let is_member = |target: IpAddr| self.own_ports.contains(&port) && is_local(target);
+        found.retain(|target| !is_never_probed(*target) && self.permits(*target, caller) && !is_member(*target));
+        if found.is_empty() {
+            return Err("it is neither the address that registered the check, nor in --check-networks".to_owned());
+        }
+        Ok(found.into_iter().map(|target| SocketAddr::new(target, port)).collect())
+    }
+
+    fn permits(&self, target: IpAddr, caller: Option<IpAddr>) -> bool {
+        self.allows(target) || caller.is_some_and(|caller| caller == target || is_local(caller) && is_local(target))
     }
 
     fn allows(&self, target: IpAddr) -> bool {
@@ -140,6 +162,10 @@ fn literal(address: &str) -> Option<IpAddr> {
         return Some(Ipv4Addr::LOCALHOST.into());
     }
     address.trim_matches(['[', ']']).parse().ok().map(|address: IpAddr| address.to_canonical())
+}
+
+pub(crate) fn is_loopback_host(host: &str) -> bool {
+    literal(host).is_some_and(|address| address.is_loopback())
 }
 
 fn is_never_probed(target: IpAddr) -> bool {

@@ -67,6 +67,20 @@ impl fmt::Display for Endless {
     }
 }
 
+/// A regular expression outside of a schema, with the same limits.
+pub(crate) struct Regex(pattern::Pattern);
+
+impl Regex {
+    pub(crate) fn new(text: &str) -> Result<Self, String> {
+        pattern::Pattern::read(text, &mut 2_000).map(Self)
+    }
+
+    /// Whether it matches somewhere in the text.
+    pub(crate) fn is_match(&self, text: &str) -> Result<bool, String> {
+        self.0.is_match(text, &mut Steps::new(100_000)).map_err(|_| "the regular expression takes too long".to_owned())
+    }
+}
+
 /// The work that a check may still do.
 struct Steps {
     /// Counted in quarters of a step.

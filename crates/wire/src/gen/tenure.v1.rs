@@ -5602,6 +5602,24 @@ pub struct StatusGetReply {
     /// Absent unless this member has a port for clients of ZooKeeper, or the cluster has nodes.
     #[prost(message, optional, tag = "39")]
     pub zookeeper: ::core::option::Option<ZookeeperStatus>,
+    /// Absent unless this member has a port for clients of Consul or for DNS, or there are endless
+    /// sessions.
+    #[prost(message, optional, tag = "40")]
+    pub consul: ::core::option::Option<ConsulStatus>,
+}
+#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+pub struct ConsulStatus {
+    /// Where this member listens for these clients, and for DNS. Empty: it does not.
+    #[prost(string, tag = "1")]
+    pub address: ::prost::alloc::string::String,
+    #[prost(string, tag = "2")]
+    pub dns_address: ::prost::alloc::string::String,
+    /// The node with the most sessions that have no TTL, and their number. Empty for callers who may
+    /// not manage members.
+    #[prost(string, tag = "3")]
+    pub endless_node: ::prost::alloc::string::String,
+    #[prost(uint64, tag = "4")]
+    pub endless_sessions: u64,
 }
 /// The counts are 0 for callers who may not manage members.
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]

@@ -39,6 +39,8 @@ pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: 
     let connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(app.config.header_timeout)
+        // Scripts look for headers as Consul spells them.
+        .title_case_headers(app.is_for_consul)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
     let mut connection = std::pin::pin!(connection);

@@ -38,11 +38,15 @@ use self::send::Unsent;
 use self::socket::{Socket, Version};
 use crate::call::{Code, Method, Router};
 use crate::config::FrontConfig;
+use crate::doors::consul::Consul;
 use crate::doors::pages::Health;
 use crate::doors::transcode::Transcoder;
 use crate::front::{self, Connection, DoorTls, Port, Protocol};
 use crate::metrics::{Counter, DurationHistogram, Exposition};
 use crate::sites::Sites;
+
+/// How long a connection of Consul's clients may be idle. Go's client closes its own after 90 s.
+const CONSUL_IDLE: std::time::Duration = std::time::Duration::from_secs(600);
 
 impl FrontConfig {
     /// The size limit of a request, by the path of its method.
@@ -81,6 +85,10 @@ pub(crate) struct App {
     pub(crate) sites: Sites,
     /// The app whose metrics this one shows, if not its own.
     shows: Option<Arc<App>>,
+    /// Answers requests of Consul's API: all of this port if it is for those clients, and otherwise
+    /// the requests of agents.
+    consul: OnceLock<Arc<Consul>>,
+    is_for_consul: bool,
 }
 
 impl Front {
@@ -111,25 +119,48 @@ impl Front {
             calls,
             health,
             shows: None,
+            consul: OnceLock::new(),
+            is_for_consul: false,
         };
         Ok(Self { app: Arc::new(app) })
     }
 
     /// Serves only the pages, for a separate monitoring port.
     pub(crate) fn pages(&self) -> Self {
-        let app = App {
+        Self { app: Arc::new(self.sibling(None)) }
+    }
+
+    /// Lets agents reach Consul's API on this port.
+    pub(crate) fn mount_consul(&self, door: Arc<Consul>) {
+        self.app.consul.get_or_init(|| door);
+    }
+
+    /// Serves only Consul's API.
+    pub(crate) fn for_consul(&self, tls: Option<Arc<DoorTls>>) -> Self {
+        let mut app = App { consul: self.app.consul.clone(), is_for_consul: true, ..self.sibling(tls) };
+        // Clients find a member as `consul.service.consul`.
+        app.sites = Sites::new(&[&app.config.allowed_hosts[..], &[".consul".to_owned()]].concat());
+        // Its clients rest between two renewals, and do not repeat a write on a closed connection.
+        app.port.config.header_timeout = CONSUL_IDLE;
+        Self { app: Arc::new(app) }
+    }
+
+    /// Another port without services.
+    fn sibling(&self, tls: Option<Arc<DoorTls>>) -> App {
+        App {
             transcoder: OnceLock::new(),
             tower: OnceLock::from(HashMap::new()),
             openapi: OnceLock::new(),
             figures: Figures::default(),
             sites: Sites::new(&self.app.config.allowed_hosts),
-            port: self.app.port.sibling(None),
+            port: self.app.port.sibling(tls),
             router: Router::new(),
             calls: HashMap::new(),
             health: self.app.health.clone(),
             shows: Some(self.app.clone()),
-        };
-        Self { app: Arc::new(app) }
+            consul: OnceLock::new(),
+            is_for_consul: false,
+        }
     }
 
     /// A port for another protocol, with the limits and the account of this one.

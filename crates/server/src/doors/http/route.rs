@@ -14,6 +14,7 @@ use http_body_util::BodyExt;
 use super::body::{Body, full, plain};
 use super::{App, FrontError, grpc};
 use crate::call::{Code, Status};
+use crate::doors::consul::{self, AGENT_HEADER, Consul};
 use crate::front::{Barred, Peer};
 use crate::limits::account::{Held, SMALL, What};
 use crate::sites::is_health;
@@ -77,12 +78,20 @@ where
 /// Answers a request that is not one of our own gRPC calls. A large answer is counted in the
 /// account until its last byte was sent.
 pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Peer) -> Response<Body> {
-    let (share, uri, is_read) = (peer.share.clone(), request.uri().clone(), request.method().is_safe());
-    if request.method() == Method::HEAD {
+    let (share, is_head, is_read) = (peer.share.clone(), request.method() == Method::HEAD, request.method().is_safe());
+    if is_head {
         *request.method_mut() = Method::GET;
-        return without_body(dispatch(app, request, peer).await);
     }
-    let response = dispatch(app, request, peer).await;
+    let consul = app.consul.get().filter(|_| app.is_for_consul || request.headers().contains_key(AGENT_HEADER));
+    let uri = consul.is_none().then(|| request.uri().clone());
+    // Both are boxed, so that a connection keeps no memory for the branch it does not take.
+    let response = match consul {
+        Some(door) => for_consul(app, door, request, peer).boxed().await,
+        None => dispatch(app, request, peer).boxed().await,
+    };
+    if is_head {
+        return without_body(response);
+    }
     let len = response.body().size_hint().exact().unwrap_or(0) as usize;
     if len <= SMALL {
         return response;
@@ -103,9 +112,12 @@ pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Pee
                     format!("the request was carried out, but its answer cannot be sent: {spent}"),
                 ),
             };
-            match crate::doors::transcode::owns(uri.path()) {
-                true => crate::doors::transcode::refuse(uri.path(), &status),
-                false => plain(status.code.http(), status.message + "\n"),
+            match uri {
+                Some(uri) if crate::doors::transcode::owns(uri.path()) => {
+                    crate::doors::transcode::refuse(uri.path(), &status)
+                }
+                Some(_) => plain(status.code.http(), status.message + "\n"),
+                None => plain(StatusCode::INTERNAL_SERVER_ERROR, status.message),
             }
         }
     }
@@ -129,6 +141,13 @@ struct Kept {
 impl AsRef<[u8]> for Kept {
     fn as_ref(&self) -> &[u8] {
         &self.data
+    }
+}
+
+async fn for_consul(app: &App, door: &Arc<Consul>, request: Request<Body>, peer: Peer) -> Response<Body> {
+    match peer.barred.map_or_else(|| app.sites.judge(&request), |barred| Err(barred.status().message)) {
+        Ok(()) => consul::serve(door, request, peer).await,
+        Err(why) => plain(StatusCode::FORBIDDEN, why),
     }
 }
 

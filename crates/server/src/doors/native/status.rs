@@ -80,6 +80,8 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
     let door = &context.settings.zookeeper;
     let (address, connections) = (door.address.get().copied(), door.connections.get());
     let watches = if address.is_some() { context.figures().node_watches } else { 0 };
+    let ports = [&context.settings.consul.address, &context.settings.consul.dns_address];
+    let ports = ports.map(|port| port.get().map(ToString::to_string).unwrap_or_default());
     let look = move |view: &View<'_>| {
         let status = view.member.status();
         let machine = view.machine;
@@ -93,7 +95,11 @@ async fn get(context: Context) -> Result<v1::StatusGetReply, Refused> {
             let address = address.map(|address| address.to_string()).unwrap_or_default();
             v1::ZookeeperStatus { address, connections, watches, nodes }
         });
+        let (node, endless_sessions) = machine.most_endless_sessions().filter(|_| shows_figures).unwrap_or_default();
+        let [address, dns_address] = ports.clone();
+        let consul = v1::ConsulStatus { address, dns_address, endless_node: node.to_owned(), endless_sessions };
         v1::StatusGetReply {
+            consul: Some(consul).filter(|consul| *consul != v1::ConsulStatus::default()),
             member_id: status.member.0,
             cluster_id: machine.cluster(),
             issuer_id: machine.issuer().iter().map(|byte| format!("{byte:02x}")).collect(),

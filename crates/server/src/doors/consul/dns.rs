@@ -1,0 +1,460 @@
+//! DNS for the domain `consul`: the addresses of nodes, and of instances that are not critical.
+//!
+//! | Name | Records |
+//! |---|---|
+//! | `[TAG.]NAME.service[.DC].consul`, `_NAME._TAG.service[.DC].consul` | A, AAAA, SRV |
+//! | `NODE.node[.DC].consul`, `HEX.addr[.DC].consul` | A, AAAA |
+//!
+//! Answers come from this member's own state, so they continue during an election. Nothing may be
+//! cached, not even that a name does not exist.
+//!
+//! The sender of a datagram can be forged. So a public address gets at most twice the bytes of its
+//! question, and must use TCP for more.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use simple_dns::rdata::{A, AAAA, CNAME, OPT, RData, SOA, SRV};
+use simple_dns::{CLASS, Name, OPCODE, Packet, PacketFlag, QTYPE, RCODE, ResourceRecord, TYPE};
+use tenure_machine::{Health, Kind, NamespaceId};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::Semaphore;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use super::call::{Answer, Call, Page};
+use super::door::{Consul, Problem};
+use crate::core::handle::View;
+use crate::{Context, StartError, reach};
+
+const HEADER_BYTES: usize = 12;
+const QUESTION_MAX: usize = 1 << 10;
+/// The limits of a datagram without EDNS: its bytes, and its records as in Consul.
+const PLAIN_BYTES: usize = 512;
+const PLAIN_RECORDS: usize = 3;
+/// The most that a datagram can carry.
+const DATAGRAM_MAX: usize = 65_000;
+/// Questions that are answered at the same time, and open connections.
+const QUESTIONS_MAX: usize = 4_096;
+const CONNECTIONS_MAX: usize = 512;
+const IDLE: Duration = Duration::from_secs(10);
+
+/// How a question has arrived.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Transport {
+    Tcp,
+    /// From this machine, or from a private network.
+    PrivateUdp,
+    PublicUdp,
+}
+
+impl Transport {
+    pub const ALL: [Self; 3] = [Self::Tcp, Self::PrivateUdp, Self::PublicUdp];
+
+    fn of_datagram(from: IpAddr) -> Self {
+        let is_private = match from.to_canonical() {
+            // The last range is for carriers, and for overlay networks.
+            IpAddr::V4(ip) => ip.is_loopback() || ip.is_private() || ip.is_link_local() || ip.to_bits() >> 22 == 0x191,
+            IpAddr::V6(ip) => ip.is_loopback() || ip.is_unique_local() || ip.is_unicast_link_local(),
+        };
+        if is_private { Self::PrivateUdp } else { Self::PublicUdp }
+    }
+}
+
+/// Answers a well-formed question. `None` becomes SERVFAIL.
+pub type Resolver = Arc<dyn Fn(Bytes, Transport) -> BoxFuture<'static, Option<Bytes>> + Send + Sync>;
+
+/// The same port for UDP and TCP.
+pub struct DnsPort {
+    udp: Arc<UdpSocket>,
+    tcp: TcpListener,
+    pub address: SocketAddr,
+}
+
+impl DnsPort {
+    /// # Errors
+    /// If the address is not valid or not free.
+    pub async fn bind(address: &str) -> Result<Self, StartError> {
+        const FLAG: &str = "--dns";
+        let tcp = reach::listen(reach::resolve(address)?, FLAG)?;
+        let address = tcp.local_addr().map_err(StartError::Thread)?;
+        let udp = UdpSocket::bind(address).await.map_err(|error| match error.kind() {
+            io::ErrorKind::AddrInUse => StartError::AddressInUse { address, flag: FLAG },
+            _ => StartError::Listen { address, flag: FLAG, error },
+        })?;
+        // Bursts are lost with the default. The system may grant less.
+        let _ = socket2::SockRef::from(&udp).set_recv_buffer_size(4 << 20);
+        Ok(Self { udp: Arc::new(udp), tcp, address })
+    }
+
+    /// Answers questions until this future is dropped.
+    pub fn serve(self, resolver: Resolver) -> BoxFuture<'static, ()> {
+        futures_util::future::join(datagrams(self.udp, resolver.clone()), connections(self.tcp, resolver))
+            .map(drop)
+            .boxed()
+    }
+}
+
+async fn datagrams(socket: Arc<UdpSocket>, resolver: Resolver) {
+    let (places, mut buffer) = (Arc::new(Semaphore::new(QUESTIONS_MAX)), [0; QUESTION_MAX]);
+    loop {
+        let Ok((len, from)) = socket.recv_from(&mut buffer).await else { continue };
+        // The client asks again.
+        let Ok(place) = places.clone().try_acquire_owned() else { continue };
+        let (socket, resolver, question) = (socket.clone(), resolver.clone(), Bytes::copy_from_slice(&buffer[..len]));
+        tokio::spawn(async move {
+            if let Some(answer) = resolve(&resolver, question, Transport::of_datagram(from.ip())).await {
+                let _ = socket.send_to(&answer, from).await;
+            }
+            drop(place);
+        });
+    }
+}
+
+async fn connections(listener: TcpListener, resolver: Resolver) {
+    let mut open = JoinSet::new();
+    loop {
+        while open.try_join_next().is_some() {}
+        if open.len() >= CONNECTIONS_MAX {
+            open.join_next().await;
+        }
+        let Ok((mut stream, _)) = listener.accept().await else {
+            tokio::time::sleep(Duration::from_millis(100)).await;
+            continue;
+        };
+        let resolver = resolver.clone();
+        open.spawn(async move { while let Ok(Some(())) = timeout(IDLE, exchange(&mut stream, &resolver)).await {} });
+    }
+}
+
+/// One question of a connection. `None` ends the connection.
+async fn exchange(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
+    let len = usize::from(stream.read_u16().await.ok()?);
+    let mut question = (len <= QUESTION_MAX).then(|| vec![0; len])?;
+    stream.read_exact(&mut question).await.ok()?;
+    let answer = resolve(resolver, question.into(), Transport::Tcp).await?;
+    stream.write_all(&[&u16::try_from(answer.len()).ok()?.to_be_bytes(), &answer[..]].concat()).await.ok()
+}
+
+async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> Option<Bytes> {
+    // Answering an answer could start a loop between two servers.
+    let is_question = message.len() >= HEADER_BYTES && message[2] & 0x80 == 0;
+    let mut failure = match is_question.then(|| parse(&message))? {
+        Some(question) => match resolver(message.clone(), transport).await {
+            Some(answer) => return Some(answer),
+            None => reply_to(&question, RCODE::ServerFailure),
+        },
+        None => reply_to(&Packet::new_query(0), RCODE::FormatError),
+    };
+    failure.set_id(u16::from_be_bytes([message[0], message[1]]));
+    failure.build_bytes_vec().ok().map(Into::into)
+}
+
+/// Accepts one question without compression, and at most the record of EDNS. So the parser never
+/// follows a pointer or reads another kind of record for a stranger.
+fn parse(message: &[u8]) -> Option<Packet<'_>> {
+    let [0, 1, 0, 0, 0, 0, 0, extras @ 0..=1] = *message.get(4..HEADER_BYTES)? else { return None };
+    let mut at = HEADER_BYTES;
+    while let len @ 1.. = usize::from(*message.get(at).filter(|len| **len < 64)?) {
+        at += 1 + len;
+    }
+    // After the end of the name come type and class. EDNS has an empty name, and type 41.
+    let is_plain = extras == 0 || message.get(at + 5..at + 8)? == [0, 0, 41];
+    is_plain.then(|| Packet::parse(message).ok())?
+}
+
+fn reply_to<'a>(question: &Packet<'a>, code: RCODE) -> Packet<'a> {
+    let mut reply = Packet::new_reply(question.id());
+    reply.questions.clone_from(&question.questions);
+    *reply.rcode_mut() = code;
+    if question.has_flags(PacketFlag::RECURSION_DESIRED) {
+        reply.set_flags(PacketFlag::RECURSION_DESIRED);
+    }
+    *reply.opt_mut() = question.opt().map(|_| OPT { opt_codes: Vec::new(), udp_packet_size: 4_096, version: 0 });
+    reply
+}
+
+// ---- Names ----
+
+/// What a name in the domain asks for.
+#[derive(Clone, Debug, PartialEq)]
+enum Subject {
+    Service {
+        name: String,
+        tag: String,
+    },
+    Node(String),
+    Address(IpAddr),
+    /// The domain, or a name on the way to others. It exists, but has no address.
+    Inner,
+    Unknown,
+}
+
+/// `labels` are in lower case, without the domain.
+fn subject(labels: &[&str], datacenter: &str) -> Subject {
+    let labels = match labels {
+        [rest @ .., "service" | "node" | "addr", last] if *last == datacenter => &labels[..=rest.len()],
+        [only] if *only == datacenter => &[],
+        _ => labels,
+    };
+    match labels {
+        [] | ["service" | "node" | "addr"] => Subject::Inner,
+        [only, "service"] if only.starts_with('_') => Subject::Inner,
+        [name, tag, "service"] if name.starts_with('_') && tag.starts_with('_') => Subject::Service {
+            name: name[1..].into(),
+            tag: if *tag == "_tcp" { String::new() } else { tag[1..].into() },
+        },
+        [tag @ .., name, "service"] => Subject::Service { name: (*name).into(), tag: tag.join(".") },
+        [name @ .., "node"] => Subject::Node(name.join(".")),
+        [hex, "addr"] => match (hex.len(), u128::from_str_radix(hex, 16)) {
+            (8, Ok(bits)) => Subject::Address(IpAddr::V4((bits as u32).into())),
+            (32, Ok(bits)) => Subject::Address(IpAddr::V6(bits.into())),
+            _ => Subject::Unknown,
+        },
+        _ => Subject::Unknown,
+    }
+}
+
+/// Where a name leads.
+#[derive(Default)]
+struct Target {
+    /// An IP address, or the name of a host.
+    address: String,
+    /// Its node, if it has that node's address.
+    node: Option<Box<str>>,
+    port: u16,
+    weight: u16,
+}
+
+fn targets(View { machine, asker, .. }: &View<'_>, subject: &Subject, needs_nodes: bool) -> Vec<Target> {
+    let only = |address: &str| Target { address: address.to_owned(), ..Target::default() };
+    let (name, tag) = match subject {
+        Subject::Service { name, tag } => (name, tag),
+        Subject::Node(name) => {
+            return machine.catalog_node(name).map(|node| only(&node.spec.address)).into_iter().collect();
+        }
+        Subject::Address(address) => return vec![only(&address.to_string())],
+        Subject::Inner | Subject::Unknown => return Vec::new(),
+    };
+    let spellings = machine.spellings(name);
+    let visible = spellings.iter().filter(|(name, _)| machine.lists(*asker, Kind::Services, name));
+    let instances = visible.flat_map(|(name, _)| machine.instances(NamespaceId::DEFAULT, name));
+    let serving = instances.filter(|(_, it, is_kept)| !it.draining && (it.checked != Health::Critical || *is_kept));
+    let specs = serving.map(|(_, instance, _)| &instance.spec);
+    let tagged = specs.filter(|spec| tag.is_empty() || spec.tags.iter().any(|own| own.eq_ignore_ascii_case(tag)));
+    let targets = tagged.map(|spec| {
+        let node = needs_nodes.then(|| machine.catalog_node(&spec.host)).flatten();
+        let node = node.filter(|node| *node.spec.address == *spec.address).map(|node| node.spec.name.clone());
+        Target { node, port: spec.port as u16, weight: spec.weight as u16, ..only(&spec.address) }
+    });
+    targets.collect()
+}
+
+// ---- Answers ----
+
+impl Consul {
+    /// Answers with the rights of the member: a question cannot name a user.
+    pub(crate) fn resolver(self: Arc<Self>) -> Resolver {
+        let context = Arc::new(self.context.clone().into_member());
+        Arc::new(move |message, transport| {
+            let (door, context) = (self.clone(), context.clone());
+            async move { door.answer(&context, &message, transport).await }.boxed()
+        })
+    }
+
+    async fn answer(&self, context: &Context, message: &[u8], transport: Transport) -> Option<Bytes> {
+        let question = parse(message)?;
+        let (name, kind) = question.questions.first().map(|it| (&it.qname, it.qtype))?;
+        let lower = name.to_string().to_ascii_lowercase();
+        let labels: Vec<_> = lower.split('.').collect();
+        let refusal = |code| reply_to(&question, code).build_bytes_vec().ok().map(Into::into);
+        let ([labels @ .., "consul"], OPCODE::StandardQuery) = (&labels[..], question.opcode()) else {
+            return refusal(if question.opcode() == OPCODE::StandardQuery {
+                RCODE::Refused
+            } else {
+                RCODE::NotImplemented
+            });
+        };
+        self.attached().await.ok()?;
+        let subject = subject(labels, &self.datacenter);
+        let (is_inner, is_service) = (subject == Subject::Inner, matches!(subject, Subject::Service { .. }));
+        let is_srv = kind == QTYPE::TYPE(TYPE::SRV);
+        let mut targets = context.heavy_query(true, move |view| targets(view, &subject, is_srv)).await.ok()?;
+        shuffle(&mut targets);
+        let mut reply =
+            reply_to(&question, if targets.is_empty() && !is_inner { RCODE::NameError } else { RCODE::NoError });
+        reply.set_flags(PacketFlag::AUTHORITATIVE_ANSWER);
+        if is_srv && is_service {
+            targets.iter().for_each(|target| self.add_service_record(&mut reply, name, target));
+        } else {
+            add_addresses(&mut reply, name, kind, &targets);
+        }
+        if reply.answers.is_empty() {
+            let is_asked_for = labels.is_empty() && kind == QTYPE::TYPE(TYPE::SOA);
+            if is_asked_for { &mut reply.answers } else { &mut reply.name_servers }.push(authority());
+        }
+        let offered = question.opt().map_or(0, |opt| usize::from(opt.udp_packet_size)).clamp(PLAIN_BYTES, DATAGRAM_MAX);
+        if transport != Transport::Tcp && question.opt().is_none() && reply.answers.len() > PLAIN_RECORDS {
+            // Any three addresses do. A client of SRV records wants all instances, and uses TCP.
+            if is_srv {
+                reply.set_flags(PacketFlag::TRUNCATION);
+            }
+            keep_answers(&mut reply, PLAIN_RECORDS);
+        }
+        match transport {
+            Transport::Tcp => fit(reply, usize::from(u16::MAX)),
+            Transport::PrivateUdp => fit(reply, offered),
+            Transport::PublicUdp => fit(reply, offered.min(2 * message.len())),
+        }
+    }
+
+    /// An SRV record names a host, so an address gets a name in the domain.
+    fn add_service_record<'a>(&self, reply: &mut Packet<'a>, name: &Name<'a>, target: &Target) {
+        let (ip, datacenter) = (target.address.parse::<IpAddr>().ok(), &self.datacenter);
+        let of_node = target.node.as_ref().and_then(|node| host_name(&format!("{node}.node.{datacenter}.consul")));
+        let host = match ip {
+            None => host_name(&target.address),
+            Some(_) if of_node.is_some() => of_node,
+            Some(IpAddr::V4(ip)) => host_name(&format!("{:08x}.addr.{datacenter}.consul", ip.to_bits())),
+            Some(IpAddr::V6(ip)) => host_name(&format!("{:032x}.addr.{datacenter}.consul", ip.to_bits())),
+        };
+        let Some(host) = host else { return };
+        let srv = SRV { priority: 1, weight: target.weight, port: target.port, target: host.clone() };
+        reply.answers.push(record(name.clone(), RData::SRV(srv)));
+        reply.additional_records.extend(ip.map(|ip| record(host, address_data(ip))));
+    }
+}
+
+/// A question that `tenure agent` has received.
+pub(super) async fn forwarded(call: &Call) -> Answer {
+    let transport = Transport::ALL.get(call.params.number("transport")?.unwrap_or(0) as usize);
+    let transport = *transport.ok_or_else(|| Problem::bad("unknown transport"))?;
+    let answer = call.door.answer(&call.context, &call.body, transport).await;
+    Ok(call.respond(Page::new(
+        "application/dns-message",
+        answer.ok_or_else(|| Problem::failed("the question cannot be answered"))?,
+    )))
+}
+
+/// A host name is only returned without any address, because a CNAME must be alone.
+fn add_addresses<'a>(reply: &mut Packet<'a>, name: &Name<'a>, kind: QTYPE, targets: &[Target]) {
+    let mut known = std::collections::HashSet::new();
+    let addresses =
+        targets.iter().filter_map(|target| target.address.parse::<IpAddr>().ok()).filter(|ip| known.insert(*ip));
+    let records = addresses.map(|ip| record(name.clone(), address_data(ip)));
+    reply.answers.extend(records.filter(|record| record.match_qtype(kind)));
+    if known.is_empty() {
+        let host = targets.iter().find_map(|target| host_name(&target.address));
+        reply.answers.extend(host.map(|host| record(name.clone(), RData::CNAME(CNAME(host)))));
+    }
+}
+
+fn host_name(text: &str) -> Option<Name<'static>> {
+    let is_label =
+        |label: &str| (1..64).contains(&label.len()) && label.bytes().all(|it| it.is_ascii_graphic() && it != b'\\');
+    let text = text.trim_end_matches('.');
+    (text.len() <= 253 && text.split('.').all(is_label)).then(|| Name::new_unchecked(text).into_owned())
+}
+
+fn record<'a>(name: Name<'a>, data: RData<'a>) -> ResourceRecord<'a> {
+    ResourceRecord::new(name, CLASS::IN, 0, data)
+}
+
+fn address_data(ip: IpAddr) -> RData<'static> {
+    match ip {
+        IpAddr::V4(ip) => RData::A(A { address: ip.to_bits() }),
+        IpAddr::V6(ip) => RData::AAAA(AAAA { address: ip.to_bits() }),
+    }
+}
+
+/// Its `minimum` is how long a cache may remember that there was no record.
+fn authority() -> ResourceRecord<'static> {
+    let (mname, rname) = (Name::new_unchecked("ns.consul"), Name::new_unchecked("hostmaster.consul"));
+    let soa = SOA { mname, rname, serial: 1, refresh: 3_600, retry: 600, expire: 86_400, minimum: 0 };
+    record(Name::new_unchecked("consul"), RData::SOA(soa))
+}
+
+fn shuffle(targets: &mut [Target]) {
+    use std::hash::BuildHasher as _;
+    let random = std::hash::RandomState::new();
+    for last in 1..targets.len() {
+        targets.swap(last, random.hash_one(last) as usize % (last + 1));
+    }
+}
+
+/// Keeps the first answers, and the addresses that they name, each once.
+fn keep_answers(reply: &mut Packet<'_>, count: usize) {
+    reply.answers.truncate(count);
+    let hosts = reply
+        .answers
+        .iter()
+        .filter_map(|it| if let RData::SRV(srv) = &it.rdata { Some(srv.target.to_string()) } else { None });
+    let mut hosts: std::collections::HashSet<_> = hosts.collect();
+    reply.additional_records.retain(|address| hosts.remove(&address.name.to_string()));
+}
+
+/// Encodes a reply within a limit. Additional records go first. If answers must go too, the reply
+/// is marked as truncated.
+fn fit(mut reply: Packet<'_>, limit: usize) -> Option<Bytes> {
+    // No record is shorter than 16 bytes.
+    let mut count = reply.answers.len().min(limit / 16);
+    loop {
+        if count < reply.answers.len() {
+            reply.set_flags(PacketFlag::TRUNCATION);
+        }
+        keep_answers(&mut reply, count);
+        let bytes = reply.build_bytes_vec_compressed().ok()?;
+        let Some(excess @ 1..) = bytes.len().checked_sub(limit) else { return Some(bytes.into()) };
+        if !reply.additional_records.is_empty() {
+            let kept = reply.additional_records.len().saturating_sub(excess.div_ceil(64));
+            reply.additional_records.truncate(kept);
+        } else if count > 0 {
+            count -= (count * excess / bytes.len()).max(1);
+        } else if reply.name_servers.pop().is_none() {
+            return None;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn names() {
+        let of = |name: &str| subject(&name.split('.').filter(|it| !it.is_empty()).collect::<Vec<_>>(), "dc1");
+        let service = |name: &str, tag: &str| Subject::Service { name: name.into(), tag: tag.into() };
+        assert_eq!(
+            [of("web.service"), of("web.service.dc1"), of("_web._tcp.service")],
+            [(); 3].map(|()| service("web", ""))
+        );
+        assert_eq!(
+            [of("v1.2.web.service"), of("_web._v2.service.dc1")],
+            [service("web", "v1.2"), service("web", "v2")]
+        );
+        assert_eq!(of("a.example.node.dc1"), Subject::Node("a.example".into()));
+        assert_eq!(of("0a000001.addr.dc1"), Subject::Address([10, 0, 0, 1].into()));
+        assert!(["", "dc1", "service", "node.dc1", "_tcp.service"].iter().all(|name| of(name) == Subject::Inner));
+        assert!(["web.service.dc2", "web", "xyz.addr", "web.query"].iter().all(|name| of(name) == Subject::Unknown));
+    }
+
+    /// A panic would end the member.
+    #[test]
+    fn no_change_of_a_question_breaks_the_parser() {
+        let question = b"\0\x07\x01\0\0\x01\0\0\0\0\0\x01\x03web\x06consul\0\0\x21\0\x01\0\0\x29\x10\0\0\0\0\0\0\x06\0\x0a\0\x02ab";
+        assert!(parse(question).is_some());
+        for (at, byte) in (0..question.len()).flat_map(|at| (0..=255).map(move |byte| (at, byte))) {
+            let mut changed = question.to_vec();
+            changed[at] = byte;
+            for message in [&changed[..], &changed[..=at]] {
+                parse(message).map(|parsed| fit(reply_to(&parsed, RCODE::NoError), PLAIN_BYTES));
+            }
+        }
+    }
+}

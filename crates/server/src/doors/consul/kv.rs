@@ -1,0 +1,330 @@
+//! `/v1/kv` and `/v1/txn`.
+
+use std::sync::Arc;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use bytes::Bytes;
+use http::StatusCode;
+use serde_json::{Value, json};
+use tenure_machine::consul::{KeyOp, KeyVerb, Marker, Op, Pair, Reply, Row, Uuid, Verb, Write};
+use tenure_machine::{Kind, Names, NamespaceId, RefusalCode, Rejection, Revision};
+
+use super::blocking::{Reading, topic};
+use super::call::{Answer, Call, JSON, Page, TEXT};
+use super::door::{self, Problem};
+use super::fields::Fields;
+use super::shapes;
+use crate::core::handle::View;
+
+/// Consul's limits.
+pub(super) const VALUE_MAX: usize = 512 << 10;
+const OPS_MAX: usize = 128;
+/// Consul has none.
+const KEY_MAX: usize = 16 << 10;
+
+/// Stands for an id that is not a UUID. No session has it.
+pub(super) const UNKNOWN_SESSION: Uuid = Uuid { bytes: [0; 16] };
+
+/// What a GET returns.
+#[derive(Clone)]
+enum Form {
+    One,
+    Raw,
+    Tree,
+    /// Only names, each up to this separator.
+    Keys(Arc<str>),
+    /// The keys of a tree that have changed after this revision, even if they were deleted.
+    Changes(u64),
+}
+
+pub(super) async fn get(call: &Call) -> Answer {
+    let params = &call.params;
+    let form = match () {
+        () if params.has("keys") => {
+            Form::Keys(params.get("separator").or(params.get("seperator")).unwrap_or("").into())
+        }
+        () if params.has("recurse") && params.has("changes") => Form::Changes(params.number("index")?.unwrap_or(0)),
+        () if params.has("recurse") => Form::Tree,
+        () if params.has("raw") => Form::Raw,
+        () => Form::One,
+    };
+    let is_one = matches!(form, Form::One | Form::Raw);
+    let key = if is_one { call.named("key name")? } else { call.name.as_str().into() };
+    let mut question = call.question(move |view| read(view, key.clone(), form.clone()))?;
+    question.is_light = is_one;
+    call.answer(question).await
+}
+
+fn read(view: &View<'_>, key: Arc<str>, form: Form) -> Result<Reading, Problem> {
+    let (machine, is_one) = (view.machine, matches!(form, Form::One | Form::Raw));
+    let mut pairs: Vec<_> = if is_one {
+        machine.may_read(view.asker, NamespaceId::DEFAULT, Kind::Keys, Names::One(key.as_bytes()))?;
+        machine.pair(&key).into_iter().cloned().collect()
+    } else {
+        machine.pairs(&key).filter(|pair| machine.lists(view.asker, Kind::Keys, &pair.key)).cloned().collect()
+    };
+    let exact = pairs.iter().map(|pair| pair.modified.0).max().unwrap_or(0);
+    // A deletion whose tombstone is gone may have been in this span.
+    let forgotten = if is_one && exact > 0 { 0 } else { machine.marker(Marker::FORGOTTEN) };
+    let index = if exact > 0 && exact >= forgotten { exact } else { machine.revision().0 };
+    match form {
+        Form::Changes(after) if after > 0 && (after < forgotten || after > machine.revision().0) => {
+            let why = format!("the changes after index {after} are not known: read the tree again with index=0");
+            return Err(Problem(StatusCode::GONE, why));
+        }
+        Form::Changes(after) if after > 0 => pairs.retain(|pair| pair.modified.0 > after),
+        _ => pairs.retain(|pair| !pair.is_deleted),
+    }
+    let value_bytes = |pair: &Pair| if matches!(form, Form::Keys(_)) { 0 } else { 100 + pair.value.len() / 3 * 4 };
+    let bytes = pairs.iter().map(|pair| pair.key.len() + value_bytes(pair)).sum();
+    let topic = topic::<Pair>(&key, !is_one);
+    let reading = Reading::new((index, topic), bytes, move || Ok(render(&pairs, &key, &form, bytes)));
+    Ok(Reading { changed: exact.max(forgotten), ..reading })
+}
+
+fn render(pairs: &[Arc<Pair>], prefix: &str, form: &Form, bytes: usize) -> Page {
+    match (form, pairs) {
+        (Form::Keys(_), []) if prefix.is_empty() => Page::new(JSON, "[]"),
+        (Form::Changes(_), []) => Page::new(JSON, "[]"),
+        (_, []) => Page::empty(StatusCode::NOT_FOUND),
+        (Form::Raw, [pair, ..]) => Page::new(TEXT, Bytes::from_owner(pair.value.clone())),
+        (Form::Keys(separator), _) => {
+            let end = |key: &str| match key[prefix.len()..].find(&**separator).filter(|_| !separator.is_empty()) {
+                Some(at) => prefix.len() + at + separator.len(),
+                None => key.len(),
+            };
+            let mut names: Vec<_> = pairs.iter().map(|pair| &pair.key[..end(&pair.key)]).collect();
+            names.dedup();
+            Page::json(&json!(names))
+        }
+        _ => Page::new(JSON, list(pairs, bytes, |out, pair| write_pair(out, pair))),
+    }
+}
+
+/// A JSON list of about this size.
+fn list<T>(items: &[T], bytes: usize, write: impl Fn(&mut String, &T)) -> String {
+    let mut out = String::with_capacity(bytes + 64);
+    for item in items {
+        out.push(if out.is_empty() { '[' } else { ',' });
+        write(&mut out, item);
+    }
+    if out.is_empty() { "[]".to_owned() } else { out + "]" }
+}
+
+/// Written directly, because it is on the path of every read.
+fn write_pair(out: &mut String, pair: &Pair) {
+    use std::fmt::Write as _;
+    let Pair { lock_index, flags, created, modified, .. } = pair;
+    let key = json!(pair.key);
+    // Writing to a string cannot fail.
+    let _ = write!(out, r#"{{"LockIndex":{lock_index},"Key":{key},"Flags":{flags},"Value":"#);
+    if pair.value.is_empty() {
+        out.push_str("null");
+    } else {
+        out.push('"');
+        STANDARD.encode_string(&pair.value, out);
+        out.push('"');
+    }
+    if let Some(holder) = pair.holder {
+        let _ = write!(out, r#","Session":"{holder}""#);
+    }
+    let deleted = if pair.is_deleted { r#","Deleted":true"# } else { "" };
+    let _ = write!(out, r#","CreateIndex":{created},"ModifyIndex":{modified}{deleted}}}"#);
+}
+
+pub(super) async fn put(call: &Call) -> Answer {
+    let params = &call.params;
+    let verb = one_of(call, &[("cas", KeyVerb::Cas), ("acquire", KeyVerb::Lock), ("release", KeyVerb::Unlock)])?;
+    let verb = verb.unwrap_or(KeyVerb::Set);
+    let ttl_ms = params.duration("ttl")?.map(shapes::millis);
+    if ttl_ms == Some(0) || (ttl_ms.is_some() && verb == KeyVerb::Lock) {
+        return Err(Problem::bad(
+            "Invalid ttl: it must be greater than zero, and a lock ends with its session instead",
+        ));
+    }
+    let op = KeyOp {
+        value: call.body[..].into(),
+        flags: params.number("flags")?.unwrap_or(0),
+        index: Revision(params.number("cas")?.unwrap_or(0)),
+        session: match params.get("release") {
+            Some(id) => session(id).unwrap_or(Some(UNKNOWN_SESSION)),
+            None => session(params.get("acquire").unwrap_or(""))?,
+        },
+        ttl_ms: ttl_ms.unwrap_or(0),
+        ..key_op(verb, &call.name)?
+    };
+    change(call, op).await
+}
+
+pub(super) async fn delete(call: &Call) -> Answer {
+    let verb = one_of(call, &[("recurse", KeyVerb::DeleteTree), ("cas", KeyVerb::DeleteCas)])?;
+    let index = Revision(call.params.number("cas")?.unwrap_or(0));
+    change(call, KeyOp { index, ..key_op(verb.unwrap_or(KeyVerb::Delete), &call.name)? }).await
+}
+
+async fn change(call: &Call, op: KeyOp) -> Answer {
+    let is_done = call.write(Op::Key(op)).await? != Reply::Unmet;
+    Ok(call.respond(Page::new(JSON, if is_done { "true" } else { "false" })))
+}
+
+/// The verb that a parameter chooses.
+fn one_of(call: &Call, verbs: &[(&str, KeyVerb)]) -> Result<Option<KeyVerb>, Problem> {
+    let mut given = verbs.iter().filter(|(name, _)| call.params.has(name));
+    match (given.next(), given.next()) {
+        (Some((one, _)), Some((other, _))) => Err(Problem::bad(format!("Conflicting flags: {one} and {other}"))),
+        (given, _) => Ok(given.map(|(_, verb)| *verb)),
+    }
+}
+
+pub(super) fn key_op(verb: KeyVerb, key: &str) -> Result<KeyOp, Problem> {
+    match key.len() {
+        0 if !verb.is_tree() => Err(Problem::bad("Missing key name")),
+        len if len > KEY_MAX => Err(Problem::bad(format!("a key can have at most {KEY_MAX} bytes"))),
+        _ => Ok(KeyOp::new(verb, key)),
+    }
+}
+
+/// Clients recognize a session that is gone by the first words, and then create a new one.
+fn session(text: &str) -> Result<Option<Uuid>, Problem> {
+    let invalid = || Problem::failed(format!("invalid session {text:?}: it is not a UUID"));
+    (!text.is_empty()).then(|| Uuid::parse(text).ok_or_else(invalid)).transpose()
+}
+
+// ---- Transactions ----
+
+pub(super) async fn txn(call: &Call) -> Answer {
+    let Value::Array(ops) = call.json()? else { return Err(Problem::bad("Failed to parse body: expected a list")) };
+    if ops.len() > OPS_MAX {
+        return Err(Problem::too_large(format!(
+            "Transaction contains too many operations ({} > {OPS_MAX})",
+            ops.len()
+        )));
+    }
+    let ops: Vec<_> = ops.into_iter().map(|op| read_op(Fields::of(op)?)).collect::<Result<_, _>>()?;
+    let (only_reads, is_stale) = (ops.iter().all(Op::only_reads), call.is_stale()?);
+    let (result, revision) = if only_reads {
+        let ops = Arc::new(ops);
+        let look = move |view: &View<'_>| (view.machine.read_consul_txn(view.asker, &ops), view.machine.revision().0);
+        call.query((is_stale, true), look).await?
+    } else {
+        call.door.attached().await?;
+        let reply = door::write(&call.context, Write { ops, is_txn: true }).await?;
+        (reply.map(|reply| if let Reply::Done(rows) = reply { rows } else { Vec::new() }), 0)
+    };
+    let page = match result {
+        Ok(rows) => {
+            let size = |row: &Row| {
+                if let Row::Pair(pair) = row { 128 + pair.key.len() + pair.value.len() / 3 * 4 } else { 1_000 }
+            };
+            let (bytes, datacenter) = (rows.iter().map(size).sum(), call.door.datacenter.clone());
+            let render = move || {
+                let results = list(&rows, bytes, |out, row| write_row(out, row, &datacenter));
+                Ok(Page::new(JSON, format!(r#"{{"Results":{results},"Errors":null}}"#)))
+            };
+            call.render(bytes, Box::new(render)).await.map_err(|Problem(status, why)| match only_reads {
+                true => Problem(status, why),
+                false => {
+                    Problem(status, format!("the transaction was committed, but its answer cannot be sent: {why}"))
+                }
+            })?
+        }
+        Err(Rejection::Refused(refusal)) if refusal.code == RefusalCode::Conflict => {
+            let errors =
+                refusal.facts.iter().map(|(at, what)| json!({"OpIndex": at.parse::<u32>().ok(), "What": what}));
+            let body = json!({"Results": null, "Errors": errors.collect::<Vec<_>>()});
+            Page { status: StatusCode::CONFLICT, ..Page::json(&body) }
+        }
+        Err(rejection) => return Err(rejection.into()),
+    };
+    let mut response = call.respond(page);
+    if only_reads {
+        call.add_meta(&mut response, revision, is_stale);
+    }
+    Ok(response)
+}
+
+fn write_row(out: &mut String, row: &Row, datacenter: &str) {
+    let shown = match row {
+        Row::Pair(pair) => {
+            out.push_str(r#"{"KV":"#);
+            write_pair(out, pair);
+            return out.push('}');
+        }
+        Row::Node(node) => json!({"Node": shapes::node(node, datacenter)}),
+        Row::Service(service) => json!({"Service": shapes::service(service)}),
+        Row::Check(check) => json!({"Check": shapes::check(check)}),
+        Row::Event(_) | Row::Count(_) => json!({}),
+    };
+    out.push_str(&shown.to_string());
+}
+
+fn read_op(mut op: Fields) -> Result<Op, Problem> {
+    let kind = ["KV", "Node", "Service", "Check"].into_iter().find(|kind| op.has(kind));
+    let kind = kind.ok_or_else(|| Problem::bad("no operation specified: each needs KV, Node, Service or Check"))?;
+    let mut op = op.object(kind)?;
+    let verb = op.text("Verb")?;
+    let unknown = || Ok(Op::Invalid(format!("unknown {kind} verb {verb:?}").into()));
+    if kind == "KV" {
+        return key_verb(&verb).map_or_else(unknown, |verb| read_key_op(verb, op));
+    }
+    let mut thing = op.object(kind)?;
+    let index = Some(Revision(thing.number("ModifyIndex")?));
+    let verb = match &*verb {
+        "get" => Verb::Get,
+        "set" => Verb::Set(None),
+        "cas" => Verb::Set(index),
+        "delete" => Verb::Delete(None),
+        "delete-cas" => Verb::Delete(index),
+        _ => return unknown(),
+    };
+    Ok(match kind {
+        "Node" => Op::Node { verb, spec: shapes::read_node(&mut thing, "Meta")? },
+        "Service" => match shapes::read_service(&mut thing, shapes::Shape::Catalog)? {
+            spec if spec.id.is_empty() || (spec.name.is_empty() && matches!(verb, Verb::Set(_))) => {
+                return Err(Problem::bad("Must provide service name (Service.Service)"));
+            }
+            spec => Op::Service { verb, node: op.name("Node")?, spec },
+        },
+        _ => {
+            let (spec, result) = shapes::read_check(&mut thing)?;
+            Op::Check { verb, node: thing.name("Node")?, spec, result }
+        }
+    })
+}
+
+fn key_verb(name: &str) -> Option<KeyVerb> {
+    Some(match name {
+        "set" => KeyVerb::Set,
+        "cas" => KeyVerb::Cas,
+        "lock" => KeyVerb::Lock,
+        "unlock" => KeyVerb::Unlock,
+        "delete" => KeyVerb::Delete,
+        "delete-cas" => KeyVerb::DeleteCas,
+        "delete-tree" => KeyVerb::DeleteTree,
+        "get" => KeyVerb::Get,
+        "get-or-empty" => KeyVerb::GetOrEmpty,
+        "get-tree" => KeyVerb::GetTree,
+        "check-session" => KeyVerb::CheckSession,
+        "check-index" => KeyVerb::CheckIndex,
+        "check-not-exists" => KeyVerb::CheckNotExists,
+        _ => return None,
+    })
+}
+
+fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<Op, Problem> {
+    let (key, value) = (op.text("Key")?, op.bytes("Value")?);
+    if value.len() > VALUE_MAX {
+        return Err(Problem::too_large(format!(
+            "Value for key {key:?} is too large ({} > {VALUE_MAX} bytes)",
+            value.len()
+        )));
+    }
+    let (flags, index) = (op.number("Flags")?, Revision(op.number("Index")?));
+    // These fail like any other operation, so that the answer names their index.
+    let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };
+    Ok(match (base, session(&op.text("Session")?)) {
+        (Ok(base), Ok(session)) => Op::Key(KeyOp { value: value.into(), flags, index, session, ..base }),
+        (Err(Problem(_, why)), _) | (_, Err(Problem(_, why))) => Op::Invalid(why.into()),
+    })
+}

@@ -1,0 +1,241 @@
+//! Consul's HTTP API and DNS: its clients use Tenure without a change.
+//!
+//! What a client can rely on:
+//!
+//! - Reads are linearizable unless they ask for `stale`. Even then, an answer is never older than
+//!   the index in its question.
+//! - A wait ends when the answer to its own question changes, and for nothing else: `blocking.rs`.
+//! - A request waits for an election. What fails then gets status 500, because Go's `Lock` retries
+//!   after no other.
+//!
+//! This file identifies the caller and finds the endpoint. The API is served on a port of its own,
+//! and on Tenure's port to requests with [`AGENT_HEADER`]. `COMPAT.md` lists every path.
+
+mod agent;
+mod blocking;
+mod call;
+mod catalog;
+pub(crate) mod dns;
+mod door;
+mod fields;
+mod filter;
+mod kv;
+mod sessions;
+mod shapes;
+mod snapshot;
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use futures_util::future::BoxFuture;
+use http::header::{ALLOW, AUTHORIZATION, HeaderMap, HeaderValue};
+use http::{Method, Request, Response, StatusCode};
+
+use self::call::{Answer, Call, Params};
+pub(crate) use self::door::Consul;
+use self::door::Problem;
+pub use self::door::{CONSUL_VERSION, NO_LEADER};
+use crate::access::Unknown;
+use crate::call::Face;
+use crate::doors::http::body::{Body, percent_decode, plain, read_whole};
+use crate::front::Peer;
+
+/// Marks a request of Consul's API on any port. Its value is the node whose agent has forwarded it;
+/// if it is empty, the member itself is the agent.
+pub const AGENT_HEADER: &str = "x-tenure-agent";
+
+type Handler = for<'a> fn(&'a Call) -> BoxFuture<'a, Answer>;
+
+struct Endpoint {
+    method: Method,
+    /// After `/v1/`. If it ends with a slash, a name follows.
+    path: &'static str,
+    body_max: usize,
+    handler: Handler,
+}
+
+macro_rules! endpoints {
+    ($($method:ident $path:literal $(, $body_max:expr)? => $handler:path;)*) => {
+        &[$(Endpoint {
+            method: Method::$method,
+            path: $path,
+            body_max: [$($body_max,)? 64 << 10][0],
+            handler: |call| $handler(call).boxed(),
+        },)*]
+    };
+}
+
+/// The first match counts.
+static ENDPOINTS: &[Endpoint] = endpoints! {
+    GET "kv/" => kv::get;
+    PUT "kv/", kv::VALUE_MAX => kv::put;
+    DELETE "kv/" => kv::delete;
+    PUT "txn", 4 << 20 => kv::txn;
+    PUT "session/create" => sessions::create;
+    PUT "session/renew/" => sessions::renew;
+    PUT "session/destroy/" => sessions::destroy;
+    PUT "session/destroy" => sessions::destroy_endless;
+    GET "session/info/" => sessions::info;
+    GET "session/node/" => sessions::of_node;
+    GET "session/list" => sessions::list;
+    PUT "event/fire/", 4 << 10 => sessions::fire;
+    GET "event/list" => sessions::events;
+    GET "status/leader" => agent::leader;
+    GET "status/peers" => agent::peers;
+    GET "snapshot" => snapshot::save;
+    PUT "snapshot", snapshot::FILE_MAX => snapshot::restore;
+    PUT "catalog/register", 512 << 10 => catalog::register;
+    PUT "catalog/deregister" => catalog::deregister;
+    GET "catalog/datacenters" => catalog::datacenters;
+    GET "catalog/nodes" => catalog::nodes;
+    GET "catalog/services" => catalog::services;
+    GET "catalog/service/" => catalog::service;
+    GET "catalog/node/" => catalog::node;
+    GET "catalog/node-services/" => catalog::node_services;
+    GET "health/service/" => catalog::health_of_service;
+    GET "health/checks/" => catalog::checks_of_service;
+    GET "health/node/" => catalog::checks_of_node;
+    GET "health/state/" => catalog::checks_in_state;
+    GET "agent/self" => agent::itself;
+    GET "agent/members" => agent::members;
+    PUT "agent/force-leave/" => agent::force_leave;
+    PUT "agent/maintenance" => agent::node_maintenance;
+    GET "agent/services" => agent::services;
+    PUT "agent/service/register" => agent::register_service;
+    PUT "agent/service/deregister/" => agent::deregister_service;
+    PUT "agent/service/maintenance/" => agent::service_maintenance;
+    GET "agent/service/" => agent::service;
+    GET "agent/health/service/id/" => agent::health_by_id;
+    GET "agent/health/service/name/" => agent::health_by_name;
+    GET "agent/checks" => agent::checks;
+    PUT "agent/check/register" => agent::register_check;
+    PUT "agent/check/deregister/" => agent::deregister_check;
+    PUT "agent/check/pass/" => agent::pass;
+    PUT "agent/check/warn/" => agent::warn;
+    PUT "agent/check/fail/" => agent::fail;
+    PUT "agent/check/update/", 512 << 10 => agent::update;
+    GET "agent/connect/ca/roots" => agent::roots;
+    // What `tenure agent` asks for itself.
+    PUT "tenure/attach" => agent::attach;
+    GET "tenure/probes" => agent::probes;
+    PUT "tenure/probed/" => agent::probed;
+    PUT "tenure/dns" => dns::forwarded;
+};
+
+/// The endpoint, and the name at the end of the path. The error is the response.
+fn endpoint<'a>(method: &Method, path: &'a str) -> Result<(&'static Endpoint, &'a str), Box<Response<Body>>> {
+    let name_in = |endpoint: &Endpoint| {
+        let name = path.strip_prefix("/v1/")?.strip_prefix(endpoint.path)?;
+        (name.is_empty() || endpoint.path.ends_with('/')).then_some(name)
+    };
+    let Some((first, name)) = ENDPOINTS.iter().find_map(|endpoint| Some((endpoint, name_in(endpoint)?))) else {
+        let why = "Invalid URL path: this is Tenure, and COMPAT.md lists the paths of Consul that it serves";
+        return Err(plain(StatusCode::NOT_FOUND, why).into());
+    };
+    let of_path = || ENDPOINTS.iter().filter(|endpoint| endpoint.path == first.path);
+    of_path().find(|endpoint| endpoint.method == method).map(|endpoint| (endpoint, name)).ok_or_else(|| {
+        let allowed = of_path().fold("OPTIONS".to_owned(), |all, endpoint| format!("{all},{}", endpoint.method));
+        let mut response = match *method {
+            Method::OPTIONS => plain(StatusCode::OK, ""),
+            _ => plain(StatusCode::METHOD_NOT_ALLOWED, format!("method {method} not allowed")),
+        };
+        response.headers_mut().extend(HeaderValue::from_str(&allowed).ok().map(|allowed| (ALLOW, allowed)));
+        response.into()
+    })
+}
+
+pub(crate) async fn serve(door: &Arc<Consul>, request: Request<Body>, peer: Peer) -> Response<Body> {
+    let (endpoint, name) = match endpoint(request.method(), request.uri().path()) {
+        Ok((endpoint, name)) => (endpoint, String::from_utf8(percent_decode(name))),
+        Err(response) => return *response,
+    };
+    let Ok(name) = name else { return Problem::bad("the path is not UTF-8").into() };
+    let audited = door.context.settings.audit.as_ref().map(|audit| {
+        let names = [format!("/v1/{}{name}", endpoint.path).into()];
+        (Arc::new(audit.begin(audit_path(endpoint), Some(peer.address), None)), names)
+    });
+    // Boxed, so that a reader that waits keeps none of this.
+    let begun = begin(door, request, peer, (endpoint, name), audited.as_ref().map(|(entry, _)| entry.clone())).boxed();
+    let answer = match begun.await {
+        Ok(call) => (endpoint.handler)(&call).await,
+        Err(problem) => Err(problem),
+    };
+    let response = answer.unwrap_or_else(Into::into);
+    if let Some((entry, names)) = audited {
+        let status = response.status();
+        entry.end_with_paths(
+            status.canonical_reason().unwrap_or_default(),
+            status == StatusCode::FORBIDDEN,
+            None,
+            &names,
+        );
+    }
+    response
+}
+
+/// The name of an endpoint in the audit log. Heartbeats count as reads there.
+fn audit_path(endpoint: &Endpoint) -> &'static str {
+    let beats = ["session/renew/", "agent/check/pass/", "agent/check/update/", "tenure/attach", "tenure/dns"];
+    match endpoint.method {
+        Method::GET if endpoint.path == "snapshot" => "/consul/Snapshot",
+        Method::GET => "/consul/Get",
+        _ if beats.contains(&endpoint.path) => "/consul/Heartbeat",
+        Method::DELETE => "/consul/Delete",
+        _ => "/consul/Put",
+    }
+}
+
+/// Identifies the caller, and reads its request.
+async fn begin(
+    door: &Arc<Consul>,
+    request: Request<Body>,
+    peer: Peer,
+    (endpoint, name): (&Endpoint, String),
+    audited: Option<Arc<crate::audit::Entry>>,
+) -> Result<Box<Call>, Problem> {
+    let (head, body) = request.into_parts();
+    let params = Params::of(head.uri.query().unwrap_or_default());
+    door.check_scope(&params)?;
+    if let Some(entry) = audited.as_ref().filter(|entry| entry.must_be_refused()) {
+        return Err(Problem::failed(format!("the audit log {} cannot be written", entry.file())));
+    }
+    let (address, certified, share) = (Some(peer.address), peer.certified, peer.share);
+    let metadata = credentials(&head.headers, &params);
+    let caller =
+        crate::call::Call { face: Face::Grpc, metadata, peer: address, certified, share, audited, deadline: None };
+    // As in Consul, everyone may ask for the leader.
+    let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
+    let context = door.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {
+        Unknown::Failed(failure) => Problem::from(failure),
+        Unknown::Busy => Problem(StatusCode::TOO_MANY_REQUESTS, unknown.why().into()),
+        unknown => Problem::denied(unknown.why()),
+    })?;
+    let (mut held, max) = (None, endpoint.body_max);
+    let body = match head.method {
+        Method::PUT => {
+            tokio::time::timeout(door.request_timeout, read_whole(body, max, &caller.share, &mut held)).await
+        }
+        _ => Ok(Ok(Ok(Bytes::new()))),
+    };
+    let body = body.map_err(|_| Problem(StatusCode::REQUEST_TIMEOUT, "the body did not arrive in time".into()))?;
+    let body = body.map_err(|status| Problem::failed(status.message))?;
+    let body = body.map_err(|_| Problem::too_large(format!("Request body too large, max size: {max} bytes")))?;
+    let agent = head.headers.get(AGENT_HEADER).and_then(|node| node.to_str().ok()).filter(|node| !node.is_empty());
+    let (door, agent, share) = (door.clone(), agent.map(Into::into), caller.share);
+    Ok(Box::new(Call { door, context, path: endpoint.path, name, params, body, agent, share, _held: held }))
+}
+
+/// Consul's token as Tenure's `Authorization`. A token with a colon is a user and a password.
+fn credentials(headers: &HeaderMap, params: &Params) -> HeaderMap {
+    use base64::Engine as _;
+    let token = headers.get("x-consul-token").and_then(|token| token.to_str().ok()).or(params.get("token"));
+    let value = match token.filter(|token| !token.is_empty()) {
+        Some(login) if login.contains(':') => {
+            HeaderValue::try_from(format!("Basic {}", base64::engine::general_purpose::STANDARD.encode(login))).ok()
+        }
+        Some(token) => HeaderValue::try_from(token).ok(),
+        None => headers.get(AUTHORIZATION).cloned(),
+    };
+    value.into_iter().map(|value| (AUTHORIZATION, value)).collect()
+}

@@ -1,0 +1,211 @@
+//! `/v1/session` and `/v1/event`.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Value, json};
+use tenure_machine::consul::{CatalogService, Event, Marker, NodeSession, Op, Reply, Row, SERF_CHECK, Uuid};
+use tenure_machine::{Kind, Machine, NamespaceId, Revision};
+
+use super::blocking::{Reading, topic};
+use super::call::{Answer, Call, Page};
+use super::door::{self, Problem, new_uuid};
+use super::fields::{check_name, duration};
+use super::kv::UNKNOWN_SESSION;
+use super::shapes::{millis, with_details};
+use crate::core::handle::View;
+use crate::schema::Regex;
+
+/// Consul's defaults and limits.
+const LOCK_DELAY: Duration = Duration::from_secs(15);
+const TTL_MIN: Duration = Duration::from_secs(10);
+const TTL_MAX: Duration = Duration::from_secs(86_400);
+
+pub(super) async fn create(call: &Call) -> Answer {
+    let mut fields = call.fields()?;
+    let lock_delay = match fields.has("LockDelay").then(|| fields.duration("LockDelay")).transpose()? {
+        None => LOCK_DELAY,
+        // Such small numbers are meant as seconds.
+        Some(delay) if delay.as_nanos() < 1_000 => delay * 1_000_000_000,
+        Some(delay) => delay,
+    };
+    let deletes = match &*fields.text("Behavior")? {
+        "" | "release" => false,
+        "delete" => true,
+        other => return Err(Problem::failed(format!("Invalid Behavior setting '{other}'"))),
+    };
+    let ttl_text = fields.text("TTL")?;
+    let invalid = |_| Problem::failed(format!("Session TTL '{ttl_text}' invalid: write it like 15s or 1m30s"));
+    let ttl = if ttl_text.is_empty() { Duration::ZERO } else { duration("TTL", &ttl_text).map_err(invalid)? };
+    if !ttl.is_zero() && !(TTL_MIN..=TTL_MAX).contains(&ttl) {
+        return Err(Problem::failed(format!(
+            "Invalid Session TTL '{}', must be between [10s=24h0m0s]",
+            ttl.as_nanos()
+        )));
+    }
+    // `Checks` is the older name. As in Consul, an empty list under either name means no check.
+    let serf = || vec![Box::from(SERF_CHECK)];
+    let mut list = |name| if fields.has(name) { fields.texts(name) } else { Ok(serf()) };
+    let (mut old, mut of_node) = (list("Checks")?, list("NodeChecks")?);
+    if old.is_empty() {
+        of_node.clear();
+    } else if old == serf() || of_node.is_empty() {
+        old.clear();
+    }
+    let of_services = fields.objects("ServiceChecks")?.into_iter().map(|mut check| check.text("ID"));
+    let of_services = of_services.collect::<Result<Vec<_>, _>>()?;
+    let shown: Vec<_> = of_services.iter().map(|id| json!({"ID": id, "Namespace": ""})).collect();
+    let shown = (!shown.is_empty()).then_some(shown);
+    let mut details = json!({"TTL": ttl_text, "NodeChecks": of_node, "ServiceChecks": shown});
+    if !old.is_empty() {
+        details["Checks"] = json!(old);
+    }
+    let (id, node) = (new_uuid()?, fields.name("Node")?);
+    let new = NodeSession {
+        id,
+        name: fields.text("Name")?,
+        node: if node.is_empty() { call.node() } else { node },
+        lock_delay_ns: lock_delay.as_nanos() as u64,
+        deletes,
+        ttl_ms: millis(ttl),
+        checks: [old, of_node, of_services].concat(),
+        details: details.to_string().into(),
+        created: Revision(0),
+    };
+    call.write(Op::SessionCreate(new)).await?;
+    call.reply(&json!({"ID": id.to_string()}))
+}
+
+fn named_session(call: &Call) -> Result<Uuid, Problem> {
+    Ok(Uuid::parse(&call.named("session")?).unwrap_or(UNKNOWN_SESSION))
+}
+
+pub(super) async fn renew(call: &Call) -> Answer {
+    let id = named_session(call)?;
+    let look = move |view: &View<'_>| view.machine.node_session(id).cloned();
+    let is_renewed = door::renew(&call.context, id).await?;
+    match call.query((true, false), look).await?.filter(|_| is_renewed) {
+        Some(session) => call.reply(&json!([shown(&session)])),
+        None => Err(Problem::not_found(format!("Session id '{}' not found", call.name))),
+    }
+}
+
+pub(super) async fn destroy(call: &Call) -> Answer {
+    call.write(Op::SessionDestroy(named_session(call)?)).await?;
+    call.reply(&json!(true))
+}
+
+/// Ends the sessions without a TTL that an application has left behind.
+pub(super) async fn destroy_endless(call: &Call) -> Answer {
+    let node = call.params.get("node").ok_or_else(|| Problem::bad("Missing session: add its id, or ?node=NAME"))?;
+    let reply = call.write(Op::SessionsDestroy { node: node.into() }).await?;
+    let Reply::Done(rows) = reply else { unreachable!("ending sessions has no condition") };
+    let [Row::Count(ended)] = rows[..] else { unreachable!("the answer is a count") };
+    call.reply(&json!(ended))
+}
+
+pub(super) async fn info(call: &Call) -> Answer {
+    let id = named_session(call)?;
+    sessions(call, move |machine| machine.node_session(id).into_iter().collect()).await
+}
+
+pub(super) async fn of_node(call: &Call) -> Answer {
+    let node = call.named("node name")?;
+    sessions(call, move |machine| machine.sessions_of_node(&node).collect()).await
+}
+
+pub(super) async fn list(call: &Call) -> Answer {
+    sessions(call, |machine| machine.consul_objects().collect()).await
+}
+
+async fn sessions(call: &Call, find: impl Fn(&Machine) -> Vec<&Arc<NodeSession>> + Send + Sync + 'static) -> Answer {
+    let question = call.question(move |View { machine, asker, .. }| {
+        let is_visible =
+            |it: &&Arc<NodeSession>| machine.session_of(*asker, NamespaceId::DEFAULT, it.id.session()).is_some();
+        let found: Vec<_> = find(machine).into_iter().filter(is_visible).cloned().collect();
+        let changes = (machine.marker(Marker::SESSIONS), topic::<Marker>(Marker::SESSIONS, false));
+        Ok(Reading::new(changes, 1_000 * found.len(), move || {
+            Ok(Page::json(&found.iter().map(|it| shown(it)).collect()))
+        }))
+    });
+    call.answer(question?).await
+}
+
+fn shown(session: &NodeSession) -> Value {
+    let shown = json!({
+        "ID": session.id.to_string(), "Name": session.name, "Node": session.node, "LockDelay": session.lock_delay_ns,
+        "Behavior": if session.deletes { "delete" } else { "release" },
+        "CreateIndex": session.created.0, "ModifyIndex": session.created.0,
+    });
+    with_details(shown, &session.details)
+}
+
+// ---- Events ----
+
+pub(super) async fn fire(call: &Call) -> Answer {
+    let name = call.named("name")?;
+    check_name("name", &name)?;
+    let filter = |of: &str| {
+        let pattern = call.params.get(of).unwrap_or_default();
+        check_name(of, pattern)?;
+        Regex::new(pattern).map(|_| pattern.into()).map_err(|why| Problem::bad(format!("Invalid {of} filter: {why}")))
+    };
+    let event = Event {
+        id: new_uuid()?,
+        name: (*name).into(),
+        payload: call.body[..].into(),
+        node_filter: filter("node")?,
+        service_filter: filter("service")?,
+        tag_filter: filter("tag")?,
+        fired: Revision(0),
+    };
+    if event.service_filter.is_empty() && !event.tag_filter.is_empty() {
+        return Err(Problem::bad("Cannot provide tag filter without service filter"));
+    }
+    let Reply::Done(rows) = call.write(Op::Fire(event)).await? else { unreachable!("an event has no condition") };
+    let [Row::Event(event)] = &rows[..] else { unreachable!("the answer is the event") };
+    call.reply(&shown_event(event))
+}
+
+/// As in Consul, the index of this list is not a revision. It follows from the last event's id.
+pub(super) async fn events(call: &Call) -> Answer {
+    let (name, node) = (call.params.get("name").unwrap_or_default().to_owned(), call.node());
+    let known = call.params.number("index").ok().flatten();
+    let question = call.question(move |View { machine, asker, .. }| {
+        let is_listed = |event: &&Arc<Event>| {
+            let is_named = name.is_empty() || *event.name == *name;
+            is_named && machine.lists(*asker, Kind::Keys, &event.name) && is_for(event, &node, machine)
+        };
+        let events: Vec<_> = machine.consul_objects::<Event>().filter(is_listed).cloned().collect();
+        let id = events.last().map(|last| u128::from_be_bytes(last.id.bytes));
+        let index = id.map_or(1, |id| (id >> 64) as u64 ^ id as u64);
+        let render = move || Ok(Page::json(&events.iter().map(|it| shown_event(it)).collect()));
+        let reading = Reading::new((index, topic::<Event>("", true)), 0, render);
+        Ok(Reading { changed: if known == Some(index) { 0 } else { u64::MAX }, ..reading })
+    });
+    call.answer(question?).await
+}
+
+/// Whether the filters of an event select a node.
+fn is_for(event: &Event, node: &str, machine: &Machine) -> bool {
+    let matcher = |pattern: &str| {
+        let regex = (!pattern.is_empty()).then(|| Regex::new(pattern).ok()).flatten();
+        move |text: &str| regex.as_ref().is_none_or(|regex| regex.is_match(text) == Ok(true))
+    };
+    let (is_service, is_tag) = (matcher(&event.service_filter), matcher(&event.tag_filter));
+    let is_selected = |it: &Arc<CatalogService>| {
+        is_service(&it.spec.name) && (event.tag_filter.is_empty() || it.spec.tags.iter().any(|tag| is_tag(tag)))
+    };
+    let has_service = event.service_filter.is_empty() || machine.on_node(node).any(is_selected);
+    has_service && matcher(&event.node_filter)(node)
+}
+
+fn shown_event(event: &Event) -> Value {
+    let payload = (!event.payload.is_empty()).then(|| STANDARD.encode(&event.payload));
+    json!({
+        "ID": event.id.to_string(), "Name": event.name, "Payload": payload, "NodeFilter": event.node_filter,
+        "ServiceFilter": event.service_filter, "TagFilter": event.tag_filter, "Version": 1, "LTime": event.fired.0,
+    })
+}
