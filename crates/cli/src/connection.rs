@@ -284,6 +284,12 @@ fn merge(
 }
 
 impl Common {
+    /// For a command line that has no connection flags.
+    pub(crate) fn of_variables() -> Result<Self, Failure> {
+        let matches = without_useless_variables(with_flags(Command::new("tenure"))).try_get_matches_from(["tenure"]);
+        read(&matches.map_err(|error| Failure::usage(error.to_string()))?)
+    }
+
     /// Parses the flags and nothing else: variables were read before.
     fn parse(flags: &BTreeMap<String, String>) -> Result<Self, clap::Error> {
         let command = Self::augment_args(Command::new("tenure").no_binary_name(true));
@@ -365,6 +371,16 @@ impl Common {
     /// see them in their own answers.
     pub(crate) fn quiet_client(&self, endpoints: &[String]) -> Result<Client, Failure> {
         Ok(Client::with_options(endpoints, self.options()?)?)
+    }
+
+    /// The login of this command as a token of Consul's API.
+    pub(crate) fn consul_token(&self) -> Result<Option<String>, Failure> {
+        match &self.identity {
+            Identity { token: None, user: Some(user), .. } => {
+                Ok(Some(format!("{user}:{}", self.identity.password(user)?)))
+            }
+            Identity { token, .. } => Ok(token.clone()),
+        }
     }
 
     /// The credentials of this command, for calls to one particular member.

@@ -17,6 +17,7 @@ mod certs;
 mod completion;
 mod config;
 mod connection;
+mod consul;
 mod counter;
 mod etcd;
 mod gate;
@@ -125,6 +126,8 @@ enum Command {
     },
     /// Start the server with the configuration file of ZooKeeper
     Zookeeper(zookeeper::ZookeeperArgs),
+    /// Serve Consul's API and DNS to the programs of this machine
+    Agent(consul::agent::AgentArgs),
     /// Show the state of the cluster and of each member
     Status,
     /// List, add, replace and remove members
@@ -156,7 +159,7 @@ enum Command {
     Log(log::LogCommand),
     /// Create the data folder of a new member from a backup
     Restore(snapshot::RestoreArgs),
-    /// Move from an etcd or a ZooKeeper
+    /// Move from an etcd, a ZooKeeper or a Consul
     #[command(subcommand)]
     Migrate(migrate::MigrateCommand),
     /// Show what goes wrong without locks and keys, and how they help
@@ -183,7 +186,7 @@ server.")]
 }
 
 /// Commands without `--output`, because they print no answer of a server.
-const WITHOUT_OUTPUT: &str = "gate, gate list, gate settle, guard sql, guard file, serve, etcd, zookeeper, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
+const WITHOUT_OUTPUT: &str = "gate, gate list, gate settle, guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
     login, logout, context use, context put, context delete, \
     certs ca, certs client, certs server, certs show, certs revoke, certs tls-only, \
     queue work, config run, service run";
@@ -195,7 +198,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Share data", &["get", "put", "del", "kv", "watch", "config", "counter", "service", "session", "txn", "call"]),
     (
         "Run the server",
-        &["serve", "etcd", "zookeeper", "status", "member", "certs", "snapshot", "log", "restore", "migrate"],
+        &["serve", "etcd", "zookeeper", "agent", "status", "member", "certs", "snapshot", "log", "restore", "migrate"],
     ),
     ("Manage access", &["login", "logout", "context", "user", "role", "access", "namespace"]),
     ("Learn", &["tour", "simulate"]),
@@ -214,7 +217,7 @@ const WORDS_OF_OTHERS: [(&str, &str); 19] = [
     ("set write create", "`tenure put KEY VALUE` writes a key"),
     ("read cat show", "`tenure get KEY` prints a value"),
     ("incr increment", "`tenure counter add NAME` adds to a counter"),
-    ("start server agent daemon", "`tenure serve` starts a server"),
+    ("start server daemon", "`tenure serve` starts a server"),
     ("health endpoint endpoints", "`tenure status` shows the cluster and its members"),
     ("members cluster node nodes", "`tenure member list` lists the members"),
     ("lease leases", "`tenure session list` lists sessions and leases"),
@@ -242,7 +245,7 @@ fn main() -> ExitCode {
     if let Some(words) = etcd::words(&all) {
         return etcd::run(words).unwrap_or_else(common::report);
     }
-    if let Some(done) = zookeeper::run_if_script(&all) {
+    if let Some(done) = zookeeper::run_if_script(&all).or_else(|| consul::stand_in::run_if_named(&all)) {
         return done.unwrap_or_else(common::report);
     }
     completion::answer_shell(command_line);
@@ -444,6 +447,7 @@ fn run(common: &Common, command: Command) -> Done {
         Command::Serve(args) => serve::run(*args),
         Command::Etcd { words } => etcd::run(&words),
         Command::Zookeeper(args) => zookeeper::run(args),
+        Command::Agent(args) => block_on(consul::agent::run(common, args)),
         Command::Status => block_on(status::run(common)),
         Command::Member(args) => block_on(member::run(common, args)),
         Command::User(args) => block_on(access::user(common, args)),
@@ -522,12 +526,12 @@ mod tests {
 
     /// A command that only fills in a request is not needed: `tenure call` makes it.
     #[test]
-    fn there_are_at_most_110_commands() {
+    fn there_are_at_most_112_commands() {
         fn count(command: &clap::Command) -> usize {
             command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(|inner| 1 + count(inner)).sum()
         }
         let count = count(&Cli::command());
-        assert!(count <= 110, "{count}");
+        assert!(count <= 112, "{count}");
     }
 
     #[test]

@@ -48,12 +48,15 @@ const PAGE_BYTES: usize = 4 << 20;
 const PAGE_KEYS_MAX: i64 = 10_000;
 
 #[derive(Debug, clap::Subcommand)]
+#[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
 pub(crate) enum MigrateCommand {
     /// Create the data folder of a new member from a running etcd or its snapshot, with history and
     /// leases
     FromEtcd(FromEtcdArgs),
     /// Create the data folder of a new member from the nodes of a running ZooKeeper
     FromZookeeper(FromZookeeperArgs),
+    /// Copy the keys and external nodes of a running Consul into a running Tenure
+    FromConsul(crate::consul::migrate::FromConsulArgs),
 }
 
 #[derive(Debug, clap::Args)]
@@ -92,6 +95,7 @@ pub(crate) async fn run(common: &Common, command: MigrateCommand) -> Done {
     match command {
         MigrateCommand::FromEtcd(args) => from_etcd(common, args).await,
         MigrateCommand::FromZookeeper(args) => from_zookeeper(args).await,
+        MigrateCommand::FromConsul(args) => crate::consul::migrate::run(common, args).await,
     }
 }
 
