@@ -5,6 +5,7 @@
 //! ends with `N passed, M failed`.
 
 mod clients;
+mod consul;
 mod dist;
 mod layers;
 mod run;
@@ -26,6 +27,7 @@ Usage: cargo xtask <chore>
   page              the web page in a real browser; PAGE_SHOTS=FOLDER keeps screenshots
   clients           unmodified etcd clients for Go, Python, Node and Java, and etcdctl; most with TLS and users
   zookeeper         clients of ZooKeeper, and the same random requests to ZooKeeper and to Tenure
+  consul            the tests of Consul's client for Go, and what clients of Consul can rely on
   own-clients       our clients for Python, TypeScript, Go and Rust: their own tests, and scenarios for all of them
   kill-loop [N]     N rounds of kill -9 under load by the real Go client
   cluster [ARGS]    three members as real processes, under network, disk and process faults;
@@ -51,7 +53,8 @@ Proofs:
   clients           the same as the chore `clients`, the Go client with TLS and users, and the Rust client
   patroni           PostgreSQL under Patroni on three members: switchover, kill -9 of the primary and of the leader
   kubernetes        two API servers of Kubernetes on three members whose leaders are killed; ten minutes to build
-  zookeeper         more of the chore `zookeeper`, the tests of more clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both";
+  zookeeper         more of the chore `zookeeper`, the tests of more clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both
+  consul            more clients and applications of Consul while members are killed; the same requests and load on the real one";
 
 /// Everything. The guards for databases and object stores are features, so that a user's first
 /// build does not need them.
@@ -84,6 +87,10 @@ fn run(tally: &mut Tally, chore: &str, rest: &[&str]) -> bool {
         "zookeeper" => {
             let member = ours(tally, "tenure");
             zookeeper::sample(tally, &member);
+        }
+        "consul" => {
+            let member = ours(tally, "tenure");
+            consul::sample(tally, &member);
         }
         "kill-loop" => kill_loop(tally, rest.first().copied().unwrap_or("50"), "170s"),
         "page" => page(tally),
@@ -130,6 +137,10 @@ fn proof(tally: &mut Tally, name: &str) -> bool {
         "zookeeper" => {
             let member = ours(tally, "tenure");
             zookeeper::proof(tally, &member);
+        }
+        "consul" => {
+            let member = ours(tally, "tenure");
+            consul::proof(tally, &member);
         }
         "patroni" | "kubernetes" => {
             let member = member(tally);
@@ -179,6 +190,7 @@ fn test(tally: &mut Tally) {
     clients(tally);
     own_clients(tally);
     run(tally, "zookeeper", &[]);
+    run(tally, "consul", &[]);
     let member = ours(tally, "tenure");
     dist::test(tally, &member, true);
     kill_loop(tally, "15", "170s");

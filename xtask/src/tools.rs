@@ -43,11 +43,16 @@ pub(crate) fn install_missing(tally: &mut Tally) {
 
 /// A database that keeps its replicas in step through ZooKeeper. Debian has it.
 pub(crate) fn clickhouse(t: &Runner) -> Outcome {
-    if is_there("clickhouse-server") {
+    debian(t, "clickhouse-server", "clickhouse-server")
+}
+
+/// Installs a package that only a proof needs, if `program` is missing.
+pub(crate) fn debian(t: &Runner, program: &str, package: &str) -> Outcome {
+    if is_there(program) {
         return Outcome::ok();
     }
     let t = t.clone().with("DEBIAN_FRONTEND", "noninteractive");
-    t.command("apt-get", &["install", "-y", "-qq", "--no-install-recommends", "clickhouse-server"])
+    t.command("apt-get", &["install", "-y", "-qq", "--no-install-recommends", package])
 }
 
 fn is_there(program: &str) -> bool {
@@ -115,6 +120,33 @@ pub(crate) fn kazoo(t: &Runner) -> Option<String> {
 pub(crate) fn patroni(t: &Runner) -> Option<String> {
     let tools = python(t, "patroni", "patroni", &["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"])?;
     Some(format!("{tools}/bin/patroni"))
+}
+
+pub(crate) fn patroni_consul(t: &Runner) -> Option<String> {
+    let packages = ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
+    Some(python(t, "patroni-consul", "patroni", &packages)? + "/bin/patroni")
+}
+
+/// The runner for the tests in `tests/consul`, with the client python-consul.
+pub(crate) fn python_consul(t: &Runner) -> Option<String> {
+    let packages = ["python-consul==1.1.0", "pytest==9.2.0", "pytest-xdist==3.9.0", "pytest-timeout==2.4.0"];
+    Some(python(t, "consul", "pytest", &packages)? + "/bin/pytest")
+}
+
+/// A folder with what the tests of py-consul need. Its folder `source` contains the source package,
+/// and the tests import the client from there.
+pub(crate) fn py_consul(t: &Runner) -> Option<String> {
+    let pytest = ["pytest==9.2.0", "pytest-xdist==3.9.0", "pytest-asyncio==1.5.0", "pytest-rerunfailures==16.7"];
+    let tools = python(t, "py-consul", "pytest", &[&["aiohttp==3.14.5", "requests==2.34.2"], &pytest[..]].concat())?;
+    let fetch = "[ -d source ] || { bin/pip download --quiet --no-deps --no-binary py-consul py-consul==1.8.0 &&
+        tar xzf py_consul-1.8.0.tar.gz && mv py_consul-1.8.0 source; }";
+    t.in_folder(&tools).command("sh", &["-c", fetch]).is_ok().then_some(tools)
+}
+
+pub(crate) fn consul_template(t: &Runner) -> Option<String> {
+    let t = t.clone().with("GOBIN", &built(""));
+    let is_built = t.command("go", &["install", "github.com/hashicorp/consul-template@v0.41.1"]).is_ok();
+    is_built.then(|| built("consul-template"))
 }
 
 /// The API server of Kubernetes, built from its module. That takes some minutes.

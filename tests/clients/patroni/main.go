@@ -10,6 +10,8 @@
 //
 // No acknowledged row is ever missing. With -users, Patroni has access only to its own keys.
 //
+// With -consul, Patroni uses Consul's API, and the caller runs the members (see type caller).
+//
 // SUBJECT_CMD starts a member (see package members), and PATRONI is the path of the program.
 // PostgreSQL refuses to run as root. So if this program is root, the servers run in a user
 // namespace as the user postgres.
@@ -43,9 +45,24 @@ import (
 const patience = 90 * time.Second
 
 type suite struct {
-	cluster *members.Cluster
-	nodes   map[string]*node
-	rows    int
+	cluster interface {
+		KillLeader() (int, error)
+		Restart(member int) error
+	}
+	nodes map[string]*node
+	rows  int
+}
+
+// caller prints a request to the program that runs the members, and waits for a word of input.
+type caller struct{}
+
+func (c caller) KillLeader() (int, error) { return 0, c.ask("kill the leader") }
+func (c caller) Restart(int) error        { return c.ask("restart it") }
+
+func (caller) ask(request string) error {
+	fmt.Println(request)
+	_, err := fmt.Scanln(new(string))
+	return err
 }
 
 // node is one Patroni process with its PostgreSQL server.
@@ -61,8 +78,9 @@ func main() {
 	flag.BoolVar(&options.TLS, "tls", false, "use TLS with client certificates")
 	flag.BoolVar(&options.Users, "users", false, "turn access control on")
 	keep := flag.Bool("keep", false, "keep the folder with logs")
+	consul := flag.String("consul", "", "use two running agents of Consul's API: HOST:PORT,HOST:PORT")
 	flag.Parse()
-	passed, err := run(options, *keep)
+	passed, err := run(options, *consul, *keep)
 	failed := 0
 	if err != nil {
 		fmt.Println("FAIL", err)
@@ -72,7 +90,7 @@ func main() {
 	os.Exit(failed)
 }
 
-func run(options members.Options, keep bool) (passed int, err error) {
+func run(options members.Options, consul string, keep bool) (passed int, err error) {
 	folder, err := os.MkdirTemp("", "patroni")
 	if err != nil {
 		return 0, err
@@ -84,24 +102,33 @@ func run(options members.Options, keep bool) (passed int, err error) {
 			os.RemoveAll(folder)
 		}
 	}()
-	s := &suite{nodes: map[string]*node{}}
-	options.Command, options.Count, options.Folder = os.Getenv("SUBJECT_CMD"), 3, folder
-	s.cluster, err = members.Start(options)
-	if err != nil {
-		return 0, err
-	}
-	defer s.cluster.Close()
-	store, err := s.store(options)
-	if err != nil {
-		return 0, err
+	s := &suite{cluster: caller{}, nodes: map[string]*node{}}
+	// For each node, the section of its settings that describes the store.
+	var stores [2]map[string]any
+	if first, second, found := strings.Cut(consul, ","); found {
+		for i, agent := range []string{first, second} {
+			stores[i] = map[string]any{"consul": map[string]any{"host": agent, "register_service": true}}
+		}
+	} else {
+		options.Command, options.Count, options.Folder = os.Getenv("SUBJECT_CMD"), 3, folder
+		cluster, err := members.Start(options)
+		if err != nil {
+			return 0, err
+		}
+		defer cluster.Close()
+		store, err := etcd3(cluster, options)
+		if err != nil {
+			return 0, err
+		}
+		s.cluster, stores = cluster, [2]map[string]any{{"etcd3": store}, {"etcd3": store}}
 	}
 	defer func() {
 		for _, n := range s.nodes {
 			n.kill()
 		}
 	}()
-	for _, name := range []string{"a", "b"} {
-		if s.nodes[name], err = newNode(name, filepath.Join(folder, name), store); err != nil {
+	for i, name := range []string{"a", "b"} {
+		if s.nodes[name], err = newNode(name, filepath.Join(folder, name), stores[i]); err != nil {
 			return 0, err
 		}
 		if err = s.nodes[name].start(); err != nil {
@@ -127,22 +154,22 @@ func run(options members.Options, keep bool) (passed int, err error) {
 	return passed, nil
 }
 
-// store returns the part of Patroni's settings that describes the members. Its user has access only
+// etcd3 returns the part of Patroni's settings that describes the members. Its user has access only
 // to its own keys.
-func (s *suite) store(options members.Options) (map[string]any, error) {
+func etcd3(cluster *members.Cluster, options members.Options) (map[string]any, error) {
 	var hosts []string
-	for _, endpoint := range s.cluster.Endpoints() {
+	for _, endpoint := range cluster.Endpoints() {
 		_, host, _ := strings.Cut(endpoint, "://")
 		hosts = append(hosts, host)
 	}
 	store := map[string]any{"hosts": hosts}
 	if options.TLS {
-		authority, cert, key := s.cluster.Files()
+		authority, cert, key := cluster.Files()
 		maps.Copy(store, map[string]any{"protocol": "https", "cacert": authority, "cert": cert, "key": key})
 	}
 	if options.Users {
 		maps.Copy(store, map[string]any{"username": "patroni", "password": "its secret"})
-		return store, s.cluster.AddUser("patroni", "its secret", "/service/")
+		return store, cluster.AddUser("patroni", "its secret", "/service/")
 	}
 	return store, nil
 }
@@ -164,11 +191,9 @@ func newNode(name, folder string, store map[string]any) (*node, error) {
 	}
 	at := func(port int) string { return "127.0.0.1:" + strconv.Itoa(port) }
 	account := func(name string) map[string]string { return map[string]string{"username": name, "password": name} }
-	// JSON is YAML.
-	text, err := json.MarshalIndent(map[string]any{
+	settings := map[string]any{
 		"scope": "shop", "namespace": "/service/", "name": name,
 		"restapi": map[string]string{"listen": at(n.rest), "connect_address": at(n.rest)},
-		"etcd3":   store,
 		"bootstrap": map[string]any{
 			// The primary acknowledges a row only after the other server has it. Otherwise, rows
 			// could be lost in a failover.
@@ -183,7 +208,10 @@ func newNode(name, folder string, store map[string]any) (*node, error) {
 			"pg_hba":         []string{"local all all trust", "host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"},
 			"parameters":     map[string]string{"unix_socket_directories": folder, "fsync": "off", "shared_buffers": "16MB"},
 		},
-	}, "", "  ")
+	}
+	maps.Copy(settings, store)
+	// JSON is YAML.
+	text, err := json.MarshalIndent(settings, "", "  ")
 	if err != nil {
 		return nil, err
 	}

@@ -1,0 +1,70 @@
+"""Runs the tests of Consul's Go client. go_client.txt lists the tests that are left out.
+
+    python3 go_client.py [--all] [--only REGEX]
+
+Each test starts `consul agent -config-file FILE` from the PATH. Here that name is a link to TENURE,
+the path of the tenure binary. Set TENURE to the real Consul to check the list.
+"""
+
+import argparse
+import contextlib
+import os
+import re
+import signal
+import subprocess
+import sys
+import tempfile
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+GROUPS = "^TestAPI_(Client|KV|Lock|Semaphore|Session|Status|Snapshot|Event|Catalog|Health|Agent)"
+
+# Each test waits two seconds for its server, and most do not let others run meanwhile. So each gets
+# a process. Each process reserves one of 15 blocks of ports.
+PROCESSES = 8
+
+
+def run(folder, test):
+    """Returns the output of a test that failed, or None."""
+    command = [f"{folder}/api.test", "-test.v", "-test.timeout=3m", f"-test.run=^{test}$"]
+    environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "TMPDIR": folder}
+    with tempfile.TemporaryFile("w+", errors="replace") as log:
+        process = subprocess.Popen(
+            command, cwd=folder, env=environment, stdout=log, stderr=log, start_new_session=True
+        )
+        status = process.wait()
+        # A test that panics leaves its server running.
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(process.pid, signal.SIGKILL)
+        log.seek(0)
+        output = log.read()
+    return None if status == 0 and f"--- PASS: {test} " in output else output
+
+
+def main():
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--all", action="store_true", help="run the tests that are left out too")
+    parser.add_argument("--only", default="", help="run the tests that match this pattern")
+    options = parser.parse_args()
+    left_out = set(re.findall(r"^- (\w+)", (HERE / "go_client.txt").read_text(), re.MULTILINE))
+    with tempfile.TemporaryDirectory() as folder:
+        os.symlink(os.path.abspath(os.environ["TENURE"]), f"{folder}/consul")
+        program, package = f"{folder}/api.test", "github.com/hashicorp/consul/api"
+        subprocess.run(["go", "test", "-c", "-vet=off", "-o", program, package], cwd=HERE, check=True)
+        tests = subprocess.check_output([program, "-test.list", GROUPS], text=True).split()
+        assert left_out <= set(tests), f"unknown tests in go_client.txt: {left_out - set(tests)}"
+        tests = [it for it in tests if options.all or it not in left_out]
+        tests = [it for it in tests if re.search(options.only, it)]
+        failed = 0
+        with ThreadPoolExecutor(PROCESSES) as pool:
+            for test, output in zip(tests, pool.map(lambda test: run(folder, test), tests)):
+                if output is not None:
+                    failed += 1
+                    print(*(f"  | {line[:400]}" for line in output.splitlines()[:100]), sep="\n")
+                print("ok  " if output is None else "FAIL", test, flush=True)
+    print(f"{len(tests) - failed} passed, {failed} failed")
+    sys.exit(failed > 0)
+
+
+main()

@@ -1,0 +1,1168 @@
+"""What Consul's clients can rely on, in situations where users of Consul have had trouble.
+
+TENURE is the path of the tenure binary. SLOW=1 uses the full sizes and times.
+
+Tests sleep only to give something the time to go wrong. They assert that a time was at least as
+long as promised, so a busy machine makes them slower but does not fail them.
+"""
+
+import base64
+import collections
+import contextlib
+import http.client
+import http.server
+import json
+import os
+import random
+import select
+import signal
+import socket
+import struct
+import subprocess
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+from urllib.parse import quote
+
+import pytest
+
+from cluster import Answer, Cluster, Consul, request, send, until
+
+SLOW = os.environ.get("SLOW") == "1"
+NO_SESSION = "00000000-1111-2222-3333-444444444444"
+LIMIT = 512 * 1024
+# Servers count in whole milliseconds, and members in the time of their log.
+ROUNDING = 0.2
+
+
+@pytest.fixture
+def start():
+    clusters = []
+
+    def start(members=1, *args, **options):
+        # A busy machine must not cause an election. A killed leader is replaced at once anyway.
+        patient = ["--election-timeout=3s"] if members > 1 else []
+        clusters.append(Cluster(members, [*patient, *args], **options))
+        clusters[-1].start()
+        return clusters[-1]
+
+    yield start
+    for cluster in clusters:
+        cluster.show_logs()
+        cluster.close()
+
+
+@pytest.fixture
+def cluster(start):
+    return start()
+
+
+@pytest.fixture
+def member(cluster):
+    return cluster.members[0]
+
+
+@pytest.fixture
+def web():
+    """A web server that answers with its `status`, and each time with another text."""
+
+    class Handler(http.server.BaseHTTPRequestHandler):
+        def do_GET(self):
+            server.probes.append(self.headers)
+            self.send_response(server.status)
+            self.end_headers()
+            self.wfile.write(f"probe {len(server.probes)}".encode())
+
+        def log_message(self, *_):
+            pass
+
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Handler) as server:
+        server.status, server.probes = 200, []
+        server.check = {"HTTP": f"http://localhost:{server.server_port}/", "Interval": "1s"}
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield server
+        server.shutdown()
+
+
+def put(server, path, body=None, **options):
+    """Sends a PUT that must succeed, and returns the answer's JSON if it has any."""
+    answer = server.put(path, body, **options)
+    assert answer.status == 200, f"{path}: {answer}"
+    return answer.json if answer.body.strip() else None
+
+
+def entry(server, key):
+    answer = server.get(f"/v1/kv/{key}")
+    return None if answer.status == 404 else answer.json[0]
+
+
+def holder(server, key):
+    return entry(server, key).get("Session")
+
+
+def session(server, **fields):
+    return put(server, "/v1/session/create", fields)["ID"]
+
+
+def lives(server, session):
+    return bool(server.get(f"/v1/session/info/{session}").json)
+
+
+def acquire(server, key, session, value=b""):
+    return put(server, f"/v1/kv/{key}?acquire={session}", value)
+
+
+def operation(verb, key, value=b"", **fields):
+    return {"KV": {"Verb": verb, "Key": key, "Value": base64.b64encode(value).decode(), **fields}}
+
+
+def register(server, name, **fields):
+    put(server, "/v1/agent/service/register", {"Name": name, "Port": 80, **fields})
+
+
+def external(server, node, name, address="10.0.0.1", status=None, **fields):
+    """Registers a service on a node without an agent, with a check if there is a `status`."""
+    body = {"Node": node, "Address": address, "Service": {"Service": name, "Port": 80, **fields}}
+    if status:
+        body["Check"] = {"CheckID": name, "Name": name, "ServiceID": name, "Status": status}
+        body["Service"]["ID"] = name
+    put(server, "/v1/catalog/register", body)
+
+
+def instances(server, name, query=""):
+    """The nodes of the instances of a service."""
+    found = server.get(f"/v1/health/service/{name}?{query}").json
+    return sorted(it["Node"]["Node"] for it in found)
+
+
+def status(server, check, node=None):
+    checks = server.get(f"/v1/health/node/{node or server.name}").json
+    return next((it["Status"] for it in checks if it["CheckID"] == check), None)
+
+
+def freeze(*servers):
+    for server in servers:
+        server.process.send_signal(signal.SIGSTOP)
+        os.waitpid(server.process.pid, os.WUNTRACED)
+
+
+def thaw(*servers):
+    for server in servers:
+        server.process.send_signal(signal.SIGCONT)
+
+
+def since(moment):
+    return time.monotonic() - moment + ROUNDING
+
+
+class Wait:
+    """A blocking read, by default from the current index."""
+
+    def __init__(self, server, path, seconds=300, index=None):
+        self.index, self.seconds = index or server.get(path).index, seconds
+        self.started = time.monotonic()
+        query = f"{'&' if '?' in path else '?'}index={self.index}&wait={seconds}s"
+        self.connection = send(server.http, "GET", path + query)
+
+    def ended(self, within=0):
+        poll = select.poll()
+        poll.register(self.connection.sock, select.POLLIN)
+        return bool(poll.poll(within * 1000))
+
+    def answer(self):
+        with contextlib.closing(self.connection):
+            return Answer(self.connection)
+
+    def news(self):
+        answer = self.answer()
+        assert answer.status in (200, 404) and answer.index > self.index, answer
+        return answer
+
+    def assert_no_news(self):
+        assert self.answer().index == self.index
+        assert since(self.started) >= self.seconds
+
+
+def assert_all_last(waits):
+    assert not waits[-1].ended(within=1), waits[-1].answer()
+    assert [it.answer() for it in waits if it.ended()] == []
+
+
+A, SOA, AAAA, SRV, OPT = 1, 6, 28, 33, 41
+FORMERR, NXDOMAIN, REFUSED = 1, 3, 5
+Record = collections.namedtuple("Record", "name kind ttl data")
+
+
+def question(name, kind, edns=None):
+    labels = b"".join(bytes([len(it)]) + it.encode() for it in name.split("."))
+    option = struct.pack(">xHHIH", OPT, edns, 0, 0) if edns else b""
+    head = struct.pack(">6H", 7, 0x100, 1, 0, 0, bool(edns))
+    return head + labels + struct.pack(">xHH", kind, 1) + option
+
+
+def connect(address, kind=socket.SOCK_STREAM):
+    host, port = address.split(":")
+    it = socket.socket(type=kind)
+    it.settimeout(30)
+    it.connect((host, int(port)))
+    return it
+
+
+def dig(server, name, kind=A, edns=None, tcp=False):
+    message = question(name, kind, edns)
+    with connect(server.dns, socket.SOCK_STREAM if tcp else socket.SOCK_DGRAM) as it:
+        if not tcp:
+            it.send(message)
+            return Reply(it.recv(65535))
+        it.sendall(struct.pack(">H", len(message)) + message)
+        with it.makefile("rb") as file:
+            return Reply(file.read(int.from_bytes(file.read(2), "big")))
+
+
+class Reply:
+    """A DNS answer. A record's data is an address, (port, target), or the minimum of an SOA."""
+
+    def __init__(self, message):
+        self.message, self.at = message, 0
+        number, flags, questions, *counts = self.take(">6H")
+        assert number == 7 and flags & 0x8000 and questions == 1
+        self.code, self.truncated, self.name = flags & 15, bool(flags & 0x200), self.read_name()
+        self.take(">HH")
+        self.answers, self.authority, extra = ([self.record() for _ in range(n)] for n in counts)
+        self.addresses = {it.name: it.data for it in extra if it.kind in (A, AAAA)}
+        self.data = sorted(it.data for it in self.answers)
+
+    def take(self, shape):
+        self.at += struct.calcsize(shape)
+        return struct.unpack_from(shape, self.message, self.at - struct.calcsize(shape))
+
+    def read_name(self):
+        (length,) = self.take("B")
+        if length >= 0xC0:
+            self.at, back = (length - 0xC0) * 256 + self.take("B")[0], self.at
+            name, self.at = self.read_name(), back
+            return name
+        return f"{self.take(f'{length}s')[0].decode()}.{self.read_name()}" if length else ""
+
+    def record(self):
+        name, (kind, _, ttl, length) = self.read_name(), self.take(">HHIH")
+        end, data = self.at + length, self.message[self.at:self.at + length]
+        if kind in (A, AAAA):
+            data = socket.inet_ntop(socket.AF_INET if kind == A else socket.AF_INET6, data)
+        elif kind == SRV:
+            data = self.take(">3H")[2], self.read_name()
+        elif kind == SOA:
+            data = int.from_bytes(data[-4:], "big")
+        self.at = end
+        return Record(name, kind, ttl, data)
+
+
+# ---- A lock is neither lost nor held twice
+
+
+def test_a_session_lives_for_two_ttls_after_a_renewal(member):
+    mine = session(member, TTL="10s", Behavior="delete")
+    assert acquire(member, "leader", mine)
+    time.sleep(2)
+    renewed = time.monotonic()
+    assert put(member, f"/v1/session/renew/{mine}")[0]["TTL"] == "10s"
+    until(lambda: not lives(member, mine))
+    assert since(renewed) >= 20
+    assert entry(member, "leader") is None
+    assert member.put(f"/v1/session/renew/{mine}").status == 404
+
+
+def test_a_lock_and_its_wait_survive_the_death_of_the_leader(start):
+    cluster = start(3)
+    follower = cluster.followers()[0]
+    mine = session(follower, TTL="60s")
+    assert acquire(follower, "lock", mine)
+    wait = Wait(follower, "/v1/kv/lock?consistent")
+    cluster.leader().kill()
+    # Go's Lock gives up at the first failed read, so this read must wait for the new leader.
+    assert holder(follower, "lock") == mine
+    put(follower, f"/v1/session/renew/{mine}")
+    assert not acquire(follower, "lock", session(follower))
+    assert_all_last([wait])
+    assert put(follower, f"/v1/kv/lock?release={mine}")
+    assert "Session" not in wait.news().json[0]
+
+
+def test_a_holder_that_is_cut_off_gets_an_error_before_another_can_have_the_lock(start):
+    cluster = start(3)
+    # The lock cannot move for two TTLs and the lock delay.
+    patience = 2 * 10 + 15
+    alone = cluster.leader()
+    others = cluster.followers()
+    assert acquire(alone, "lock", session(alone, TTL="10s"))
+    wait = Wait(alone, "/v1/kv/lock?consistent")
+    freeze(*others)
+    assert wait.ended(within=patience)
+    assert wait.answer().status == 500
+
+
+def test_a_holder_whose_agent_is_cut_off_gets_an_error(cluster, member):
+    agent = cluster.agent("worker")
+    assert acquire(agent, "lock", session(agent, TTL="10s"))
+    wait = Wait(agent, "/v1/kv/lock?consistent")
+    freeze(member)
+    assert wait.ended(within=2 * 10 + 15)
+    assert wait.answer().status == 500
+
+
+def test_sessions_survive_a_restart_of_their_agent(cluster, member):
+    agent = cluster.agent("db-1")
+    sessions = session(agent, TTL="60s"), session(agent)
+    assert acquire(agent, "leader", sessions[0])
+    wait = Wait(member, "/v1/health/node/db-1")
+    agent.process.terminate()
+    agent.process.wait()
+    time.sleep(5 if SLOW else 1)
+    agent.start()
+    # The session of the earlier process would end within 20 seconds.
+    assert not wait.ended(within=30 if SLOW else 1)
+    assert all(lives(agent, it) for it in sessions)
+    assert holder(agent, "leader") == sessions[0]
+
+
+def test_a_restored_key_whose_session_is_gone_is_free(start):
+    old, new = start().members[0], start().members[0]
+    assert acquire(old, "lock", session(old), b"old")
+    put(new, "/v1/snapshot", old.get("/v1/snapshot").body)
+    assert new.get("/v1/kv/lock?raw").body == b"old"
+    assert holder(new, "lock") is None
+    assert acquire(new, "lock", session(new))
+
+
+def test_a_restore_replaces_keys_but_leaves_locks_with_their_holders(member):
+    put(member, "/v1/kv/a", b"saved")
+    backup = member.get("/v1/snapshot").body
+    put(member, "/v1/kv/a", b"later")
+    put(member, "/v1/kv/b", b"later")
+    mine = session(member)
+    assert acquire(member, "lock", mine)
+    assert member.put("/v1/snapshot", backup[:-20]).status in (400, 500)
+    assert member.get("/v1/kv/a?raw").body == b"later"
+    wait = Wait(member, "/v1/kv/a?raw")
+    put(member, "/v1/snapshot", backup)
+    assert wait.news().body == b"saved"
+    assert entry(member, "b") is None
+    assert holder(member, "lock") == mine
+
+
+def test_one_setting_ends_every_wait_before_a_balancer_cuts_it(start):
+    member = start(1, "--consul-max-wait=2s").members[0]
+    mine = session(member)
+    assert acquire(member, "state", mine)
+    paths = "/v1/kv/state", "/v1/session/list", "/v1/health/service/web", "/v1/catalog/nodes"
+    for wait in [Wait(member, path, seconds=600) for path in paths]:
+        assert wait.answer().index == wait.index
+        assert since(wait.started) >= 1
+    assert holder(member, "state") == mine
+
+
+def test_status_names_a_node_that_leaks_sessions_and_one_request_ends_them(cluster, member):
+    count = 100_000 if SLOW else 1000
+    external(member, "leaky-node", "app")
+    kept = session(member), session(member, Node="leaky-node", NodeChecks=[], TTL="1h")
+    assert "leaky-node" not in cluster.tenure("status").stdout
+
+    def leak(_):
+        with contextlib.closing(http.client.HTTPConnection(member.http, timeout=60)) as it:
+            for _ in range(count // 8):
+                it.request("PUT", "/v1/session/create", b'{"Node":"leaky-node","NodeChecks":[]}')
+                assert Answer(it).json
+
+    with ThreadPoolExecutor(8) as pool:
+        list(pool.map(leak, range(8)))
+    until(lambda: "leaky-node" in cluster.tenure("status", check=False).stdout)
+    assert put(member, "/v1/session/destroy?node=leaky-node") == count
+    assert {it["ID"] for it in member.get("/v1/session/list").json} == set(kept)
+
+
+def test_a_lock_has_one_holder_and_counts_its_holders(member):
+    ann, bob = session(member), session(member)
+    assert acquire(member, "lock", ann, b"1") and acquire(member, "lock", ann, b"2")
+    assert not acquire(member, "lock", bob)
+    assert not put(member, f"/v1/kv/lock?release={bob}")
+    assert (holder(member, "lock"), entry(member, "lock")["LockIndex"]) == (ann, 1)
+    # A release starts no delay.
+    assert put(member, f"/v1/kv/lock?release={ann}", b"free")
+    assert member.get("/v1/kv/lock?raw").body == b"free"
+    assert acquire(member, "lock", bob)
+    assert entry(member, "lock")["LockIndex"] == 2
+    put(member, "/v1/kv/lock", b"a plain put")
+    assert holder(member, "lock") == bob
+
+
+def test_of_clients_that_race_at_all_members_one_gets_the_lock(start):
+    members = start(3).members
+    clients = [(it, session(it)) for it in members * 3]
+    with ThreadPoolExecutor(len(clients)) as pool:
+        for key in range(10):
+            assert sum(pool.map(lambda it: acquire(it[0], key, it[1]), clients)) == 1
+
+
+@pytest.mark.parametrize("behavior", ["release", "delete"])
+def test_no_client_gets_a_lock_within_the_delay(member, behavior):
+    ann, bob = session(member, LockDelay="3s", Behavior=behavior), session(member)
+    assert acquire(member, "lock", ann)
+    ended = time.monotonic()
+    put(member, f"/v1/session/destroy/{ann}")
+    assert (entry(member, "lock") is None) == (behavior == "delete")
+    until(lambda: acquire(member, "lock", bob))
+    assert since(ended) >= 3
+
+
+def test_a_lock_delay_survives_the_death_of_the_leader(start):
+    cluster = start(3)
+    follower = cluster.followers()[0]
+    ann, bob = session(follower, LockDelay="5s"), session(follower)
+    assert acquire(follower, "lock", ann)
+    ended = time.monotonic()
+    put(follower, f"/v1/session/destroy/{ann}")
+    cluster.leader().kill()
+    until(lambda: follower.put(f"/v1/kv/lock?acquire={bob}").body.strip() == b"true")
+    assert since(ended) >= 5
+
+
+def test_a_session_ends_with_its_check_or_its_node(member):
+    put(member, "/v1/agent/check/register", {"Name": "disk", "TTL": "10m", "Status": "passing"})
+    register(member, "web", Check={"TTL": "10m", "Status": "passing"})
+    external(member, "db-1", "db")
+    of_check, plain = session(member, NodeChecks=["disk"]), session(member)
+    of_service = session(member, ServiceChecks=[{"ID": "service:web"}])
+    of_node = session(member, Node="db-1", NodeChecks=[])
+    assert acquire(member, "lock", of_check)
+    put(member, "/v1/agent/check/warn/disk")
+    assert lives(member, of_check)
+    put(member, "/v1/agent/check/fail/disk")
+    until(lambda: not lives(member, of_check))
+    assert holder(member, "lock") is None
+    assert member.put("/v1/session/create", {"NodeChecks": ["disk"]}).status == 500
+    assert lives(member, of_service) and lives(member, of_node)
+    put(member, "/v1/agent/service/deregister/web")
+    put(member, "/v1/catalog/deregister", {"Node": "db-1"})
+    until(lambda: not lives(member, of_service) and not lives(member, of_node))
+    assert lives(member, plain)
+
+
+def test_a_member_that_stays_away_loses_only_its_sessions_without_ttl(start):
+    cluster = start(3)
+    away, other = cluster.followers()
+    register(away, "web")
+    plain, timed, foreign = session(away), session(away, TTL="10m"), session(other)
+    assert instances(other, "consul") == ["n0", "n1", "n2"]
+    away.kill()
+    killed = time.monotonic()
+    until(lambda: not lives(other, plain), 90)
+    # Its 20 seconds count from its last sign of life, which was earlier.
+    assert since(killed) >= 5
+    until(lambda: away.name not in instances(other, "consul"))
+    assert lives(other, timed) and lives(other, foreign)
+    assert instances(other, "web", "passing") == [away.name]
+    away.start()
+    until(lambda: instances(other, "consul") == ["n0", "n1", "n2"])
+
+
+# ---- News when there is news, and only then
+
+
+def test_a_wait_lasts_although_other_services_changed_before_it(member):
+    external(member, "web-1", "web", status="passing")
+    paths = [
+        f"/v1/{kind}/{name}" for name in ("web", "unknown")
+        for kind in ("health/service", "catalog/service", "health/checks")
+    ]
+    before = {path: member.get(path).index for path in paths}
+    for n in range(1000 if SLOW else 50):
+        external(member, f"other-{n}", f"other-{n}", status="passing")
+        if n % 2:
+            put(member, "/v1/catalog/deregister", {"Node": f"other-{n}"})
+    for wait in [Wait(member, path, 2, index) for path, index in before.items()]:
+        wait.assert_no_news()
+
+
+def test_a_stale_answer_is_never_older_than_the_index_in_the_question(start):
+    cluster = start(3)
+    leader, behind = cluster.leader(), cluster.followers()[0]
+    for round in range(5):
+        freeze(behind)
+        for n in range(10):
+            put(leader, "/v1/kv/a", f"{round}.{n}".encode())
+        wait = Wait(behind, "/v1/kv/a?stale&raw", 0.001, leader.get("/v1/kv/a").index)
+        thaw(behind)
+        answer = wait.answer()
+        assert (answer.body, answer.index) == (f"{round}.9".encode(), wait.index)
+
+
+def test_a_check_whose_text_alone_changes_wakes_no_reader(member, web):
+    beat = {"CheckID": "beat", "TTL": "10m"}
+    register(member, "web", Checks=[beat, {**web.check, "Timeout": "30s"}])
+    put(member, "/v1/agent/check/pass/beat?note=first")
+    until(lambda: instances(member, "web", "passing"))
+    paths = "/v1/health/service/web", "/v1/health/state/any", "/v1/health/checks/web"
+    waits, probes = [Wait(member, paths[n % 3]) for n in range(100)], len(web.probes)
+    for n in range(5):
+        put(member, "/v1/agent/check/update/beat", {"Status": "passing", "Output": f"load {n}"})
+    until(lambda: len(web.probes) >= probes + 2)
+    assert_all_last(waits)
+    put(member, "/v1/agent/check/fail/beat?note=broken")
+    assert all("broken" in it.news().text for it in waits)
+
+
+def test_one_address_may_wait_for_500_services_and_too_many_get_429(start):
+    member = start(1, "--max-watch-streams=500").members[0]
+    index = member.get("/v1/health/service/s0").index
+    waits = [Wait(member, f"/v1/health/service/s{n}", index=index) for n in range(501)]
+    (refused,) = until(lambda: [it for it in waits if it.ended()])
+    answer = refused.answer()
+    assert answer.status == 429 and len(answer.text.split()) > 3
+    waits.remove(refused)
+    assert_all_last(waits)
+    # Clients that hang up make room.
+    for wait in waits:
+        wait.connection.close()
+    until(lambda: member.get(f"/v1/health/service/s0?index={index}&wait=10ms").status == 200)
+
+
+def test_the_index_is_never_0_and_never_goes_back(member):
+    paths = [
+        "/v1/kv/a/b", "/v1/kv/a/?recurse", "/v1/kv/?keys", "/v1/session/list", "/v1/catalog/nodes",
+        "/v1/catalog/services", "/v1/catalog/service/web", "/v1/catalog/node/web-1",
+        "/v1/health/service/web?passing", "/v1/health/node/web-1", "/v1/health/state/critical",
+    ]
+    steps = [
+        lambda: None,
+        lambda: [put(member, f"/v1/kv/{key}") for key in ("a/a", "a/b")],
+        lambda: [external(member, f"web-{n}", "web", status="critical") for n in (0, 1)],
+        lambda: put(member, f"/v1/session/destroy/{session(member)}"),
+        lambda: member.delete("/v1/kv/a/b"),
+        lambda: put(member, "/v1/catalog/deregister", {"Node": "web-1"}),
+        lambda: (member.kill(), member.start()),
+        lambda: member.delete("/v1/kv/?recurse"),
+        lambda: put(member, "/v1/catalog/deregister", {"Node": "web-0"}),
+    ]
+    last = dict.fromkeys(paths, 1)
+    for at, step in enumerate(steps):
+        step()
+        now = {path: member.get(path).index for path in paths}
+        assert [path for path in paths if now[path] < last[path]] == [], f"step {at}"
+        last = now
+
+
+def test_a_wait_ends_when_its_own_answer_changes_and_for_nothing_else(member):
+    for key in "a", "tree/a", "tree/b":
+        put(member, f"/v1/kv/{key}", b"1")
+    paths = "/v1/kv/a", "/v1/kv/missing", "/v1/kv/tree/?recurse", "/v1/kv/tree/?keys"
+    short, long = ([Wait(member, path, seconds) for path in paths] for seconds in (2, 300))
+    for key in "a/b", "ab", "missing/a", "tree", "tree0":
+        put(member, f"/v1/kv/{key}", b"1")
+        member.delete(f"/v1/kv/{key}")
+    external(member, "web-1", "web")
+    for wait in short:
+        wait.assert_no_news()
+    assert_all_last(long)
+    key, missing, tree, names = long
+    member.delete("/v1/kv/a")
+    put(member, "/v1/kv/missing")
+    member.delete("/v1/kv/tree/a")
+    assert (key.news().status, missing.news().status) == (404, 200)
+    assert [it["Key"] for it in tree.news().json] == names.news().json == ["tree/b"]
+
+
+def test_a_change_between_two_waits_is_not_missed(member):
+    external(member, "web-1", "web")
+    for key in "a", "tree/a", "tree/b":
+        put(member, f"/v1/kv/{key}")
+    paths = "/v1/kv/a", "/v1/kv/tree/?recurse", "/v1/health/service/web", "/v1/catalog/services"
+    before = {path: member.get(path).index for path in paths}
+    member.delete("/v1/kv/a")
+    member.delete("/v1/kv/tree/a")
+    put(member, "/v1/catalog/deregister", {"Node": "web-1"})
+    for restart in False, True:
+        if restart:
+            member.kill()
+            member.start()
+        for path, index in before.items():
+            Wait(member, path, index=index).news()
+
+
+def test_a_put_that_changes_nothing_changes_nothing(member):
+    mine = session(member)
+    puts = "/v1/kv/a?flags=7", f"/v1/kv/lock?acquire={mine}"
+    for path in puts:
+        assert put(member, path, b"1")
+    external(member, "web-1", "web", status="passing")
+    before = member.get("/v1/kv/?recurse").json
+    waits = [Wait(member, "/v1/kv/?recurse"), Wait(member, "/v1/health/service/web")]
+    for _ in range(20):
+        assert all(put(member, path, b"1") for path in puts)
+        put(member, "/v1/txn", [operation("set", "a", b"1", Flags=7)])
+        external(member, "web-1", "web", status="passing")
+    assert_all_last(waits)
+    assert member.get("/v1/kv/?recurse").json == before
+    put(member, "/v1/kv/a?flags=8", b"1")
+    # The 80 requests above took no revisions.
+    assert waits[0].index < waits[0].news().index < waits[0].index + 20
+
+
+def test_reads_are_linearizable_and_stale_reads_report_their_age(start):
+    cluster = start(3)
+    leader, (reader, third) = cluster.leader(), cluster.followers()
+    for n in range(5):
+        freeze(reader)
+        put(leader, "/v1/kv/a", b"%d" % n)
+        with contextlib.closing(send(reader.http, "GET", "/v1/kv/a?raw")) as connection:
+            thaw(reader)
+            assert Answer(connection).body == b"%d" % n
+    leader.kill()
+    third.kill()
+    time.sleep(2)
+    answer = reader.get("/v1/kv/a?raw&stale")
+    assert answer.body == b"4"
+    assert int(answer.headers["X-Consul-LastContact"]) >= 1000
+
+
+# ---- What runs is found, what is gone is not
+
+
+def test_machines_that_disappear_leave_all_lists_and_do_not_come_back(cluster, member):
+    agents = [cluster.agent(f"vm-{n}", ["--deregister-after=3s"]) for n in range(20 if SLOW else 2)]
+    for agent in agents:
+        register(agent, "web")
+    mine = session(agents[0])
+    for agent in agents:
+        agent.kill()
+    until(lambda: not instances(member, "web", "passing"), 90)
+    until(lambda: not lives(member, mine))
+    assert dig(member, "web.service.consul").code == NXDOMAIN
+    until(lambda: len(member.get("/v1/catalog/nodes").json) == 1)
+    member.kill()
+    member.start()
+    for path in "catalog/nodes", "health/state/any", "health/service/web", "agent/members":
+        assert "vm-" not in json.dumps(member.get(f"/v1/{path}").json)
+    assert "web" not in member.get("/v1/catalog/services").json
+
+
+def test_a_service_added_to_the_node_of_an_agent_stays(cluster, member):
+    agent = cluster.agent("web-1")
+    external(member, "web-1", "extra", address="127.0.0.1")
+    register(agent, "own")
+    put(agent, "/v1/agent/service/deregister/own")
+    agent.kill()
+    agent.start()
+    time.sleep(70 if SLOW else 2)
+    assert instances(member, "extra", "passing") == ["web-1"]
+
+
+def test_a_service_signs_off_through_another_member(start):
+    first, second = start(3).followers()
+    register(first, "web", Check={"TTL": "10m"})
+    first.kill()
+    put(second, "/v1/agent/check/pass/service:web")
+    assert instances(second, "web", "passing") == [first.name]
+    put(second, "/v1/agent/service/deregister/web")
+    assert instances(second, "web") == []
+    first.start()
+    time.sleep(2)
+    assert instances(first, "web") == []
+
+
+def test_an_agent_without_a_disk_finds_its_services_and_checks_them_again(start, web):
+    # The member runs no checks, so every probe comes from the agent.
+    agent = start(1, "--no-active-checks").agent("web-1")
+    register(agent, "web", Check=web.check)
+    until(lambda: status(agent, "service:web") == "passing")
+    agent.kill()
+    web.status = 500
+    agent.start()
+    assert list(agent.get("/v1/agent/services").json) == ["web"]
+    until(lambda: status(agent, "service:web") == "critical")
+    web.status = 200
+    until(lambda: status(agent, "service:web") == "passing")
+
+
+def test_after_a_restart_of_all_members_each_check_has_its_whole_ttl(start):
+    cluster = start(3, durable=True)
+    member = cluster.members[0]
+    for name, ttl in ("long", "10m"), ("short", "15s"):
+        put(member, "/v1/agent/check/register", {"Name": name, "TTL": ttl})
+        put(member, f"/v1/agent/check/pass/{name}")
+    passed = time.monotonic()
+    time.sleep(5)
+    for it in cluster.members:
+        it.kill()
+    # On a very busy machine, the short TTL may have ended before the members did.
+    in_time, restarted = since(passed) < 15, time.monotonic()
+    cluster.start()
+    until(lambda: status(member, "short") == "critical")
+    assert since(restarted) >= 15 or not in_time
+    assert status(member, "long") == "passing"
+
+
+def test_an_agent_that_knows_nothing_yet_answers_with_an_error(cluster, member):
+    external(member, "web-1", "web")
+    member.kill()
+    agent = cluster.agent("new", wait=False)
+    for path in "health/service/web?stale", "kv/?recurse", "agent/services":
+        assert until(lambda: agent.get(f"/v1/{path}")).status == 500
+    assert until(lambda: dig(agent, "web.service.consul")).code not in (0, NXDOMAIN)
+    member.start(wait=False)
+    until(lambda: agent.get("/v1/health/service/web?stale").status != 500)
+    assert instances(agent, "web", "stale") == ["web-1"]
+
+
+def test_no_route_is_dropped_when_the_leader_is_killed(start):
+    cluster = start(3)
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    agent = cluster.agent("web-1", join=[leader.client, follower.client])
+    for server in leader, follower, agent:
+        register(server, "web", Check={"TTL": "10m", "Status": "passing"})
+    everywhere = sorted([leader.name, follower.name, agent.name])
+    assert instances(agent, "web", "passing") == everywhere
+    waits = [Wait(it, "/v1/health/service/web?passing") for it in (follower, agent)]
+    leader.kill()
+    # With SLOW, this outlasts the 20 seconds after which a member counts as away.
+    while since(waits[0].started) < (40 if SLOW else 3):
+        assert instances(follower, "web", "passing") == everywhere
+        assert instances(agent, "web", "passing") == everywhere
+        time.sleep(0.1)
+    assert_all_last(waits)
+
+
+def test_an_agent_serves_the_same_api_and_dns_for_its_own_node(cluster, member):
+    agent = cluster.agent("web-1", ["--advertise=10.1.2.3"], join=[member.http])
+    assert agent.get("/v1/agent/self").json["Config"]["NodeName"] == "web-1"
+    wait = Wait(agent, "/v1/kv/a?raw")
+    put(member, "/v1/kv/a", bytes(LIMIT))
+    assert wait.news().body == bytes(LIMIT)
+    assert agent.get(f"/v1/session/info/{session(agent)}").json[0]["Node"] == "web-1"
+    register(agent, "web")
+    register(member, "other")
+    assert list(agent.get("/v1/agent/services").json) == ["web"]
+    assert instances(member, "web", "passing") == ["web-1"]
+    for tcp in False, True:
+        assert dig(agent, "web.service.consul", tcp=tcp).data == ["10.1.2.3"]
+
+
+def test_an_http_check_follows_the_status_of_the_answer(member, web):
+    register(member, "web", Check={**web.check, "Header": {"X-Probe": ["yes"]}})
+    for web.status, wanted in (200, "passing"), (429, "warning"), (503, "critical"):
+        until(lambda: web.probes and status(member, "service:web") == wanted)
+    assert web.probes[0]["X-Probe"] == "yes"
+
+
+def test_a_tcp_check_follows_the_port_and_a_new_leader_takes_it_over(start):
+    cluster = start(3)
+    follower = cluster.followers()[0]
+    with socket.socket() as port:
+        port.bind(("127.0.0.1", 0))
+        port.listen(1000)
+        check = {"TCP": "%s:%d" % port.getsockname(), "Interval": "1s"}
+        register(follower, "db", Check=check)
+        until(lambda: status(follower, "service:db") == "passing")
+        cluster.leader().kill()
+        port.shutdown(socket.SHUT_RD)
+        until(lambda: status(follower, "service:db") == "critical")
+
+
+def test_a_grpc_check_follows_the_server(start, member):
+    other = start().members[0]
+    register(member, "api", Check={"GRPC": other.client, "Interval": "1s"})
+    until(lambda: status(member, "service:api") == "passing")
+    other.kill()
+    until(lambda: status(member, "service:api") == "critical")
+
+
+def test_a_service_that_stays_critical_is_removed_if_it_asked_for_that(member):
+    started = time.monotonic()
+    register(member, "web", Check={"TTL": "1s", "Status": "passing"})
+    until(lambda: status(member, "service:web") == "critical")
+    assert since(started) >= 1
+    if SLOW:
+        # Consul's shortest time for this is a minute.
+        started = time.monotonic()
+        register(member, "job", Check={"TTL": "1s", "DeregisterCriticalServiceAfter": "1m"})
+        until(lambda: not instances(member, "job"), 180)
+        assert since(started) >= 60 and instances(member, "web")
+
+
+def test_passing_needs_every_check_and_dns_drops_only_critical_instances(member):
+    checks = [{"CheckID": name, "TTL": "10m", "Status": "passing"} for name in ("one", "two")]
+    register(member, "web", Checks=checks)
+    put(member, "/v1/agent/check/register", {"Name": "node", "TTL": "10m", "Status": "passing"})
+    for check in "one", "two", "node":
+        for verb, wanted in ("warn", (0, 1)), ("fail", (0, 0)), ("pass", (1, 1)):
+            put(member, f"/v1/agent/check/{verb}/{check}")
+            until(lambda: wanted == (
+                len(instances(member, "web", "passing")),
+                len(dig(member, "web.service.consul").data),
+            ))
+
+
+def test_maintenance_takes_a_service_or_a_node_out_and_brings_it_back(member):
+    register(member, "web")
+    for path in "/v1/agent/service/maintenance/web", "/v1/agent/maintenance":
+        put(member, f"{path}?enable=true&reason=upgrade")
+        until(lambda: not instances(member, "web", "passing"))
+        assert [it["Notes"] for it in member.get("/v1/health/state/critical").json] == ["upgrade"]
+        assert dig(member, "web.service.consul").code == NXDOMAIN
+        put(member, f"{path}?enable=false")
+        until(lambda: instances(member, "web", "passing"))
+
+
+def test_filter_expressions_select_instances(member):
+    external(member, "a", "web", status="passing", Tags=["blue", "v1"], Meta={"zone": "east"})
+    external(member, "b", "web", status="critical", Tags=["blue"], Meta={"zone": "west"}, Port=81)
+    external(member, "c", "web")
+    wanted = {
+        'Service.Meta.zone == "east"': "a", 'Service.Meta["zone"] == west': "b",
+        "Service.Port != 81": "ac", "blue in Service.Tags": "ab", '"v1" not in Service.Tags': "bc",
+        "Service.Tags contains `v1`": "a", "Service.Tags is empty": "c",
+        "Service.Meta is not empty": "ab", "zone in Service.Meta": "ab",
+        'Node.Node matches "^[ac]$"': "ac", 'Node.Node not matches "a"': "bc",
+        "Checks.Status == critical": "b", "not (Node.Node == a or Node.Node == b)": "c",
+        "Node.Node == c or Node.Node == a and Service.Port == 81": "c",
+    }
+    assert {it: "".join(instances(member, "web", f"filter={quote(it)}")) for it in wanted} == wanted
+    assert instances(member, "web", "tag=blue&tag=v1") == ["a"]
+    for bad in "Service.Port ==", "(Node.Node == a", "Unknown == 1", "(" * 5000:
+        answer = member.get(f"/v1/health/service/web?filter={quote(bad, safe='(')}")
+        assert answer.status == 400 and answer.text, bad
+
+
+def test_an_instance_of_tenure_service_is_in_the_catalog_and_in_dns(cluster, member):
+    wait = Wait(member, "/v1/health/service/web?passing")
+    flags = "--address=10.0.0.7", "--port=8080", "--tag=blue", "--meta=zone=east"
+    command = [os.environ["TENURE"], "service", "run", "web", *flags, "sleep", "600"]
+    with subprocess.Popen(command, env=cluster.environment()) as process:
+        try:
+            found = wait.news().json[0]["Service"]
+            assert (found["Address"], found["Port"]) == ("10.0.0.7", 8080)
+            assert (found["Tags"], found["Meta"]["zone"]) == (["blue"], "east")
+            assert member.get("/v1/catalog/services").json["web"] == ["blue"]
+            assert dig(member, "blue.web.service.consul").data == ["10.0.0.7"]
+        finally:
+            process.terminate()
+    until(lambda: not instances(member, "web", "passing"))
+
+
+def test_a_service_of_the_catalog_is_found_by_tenure_service(cluster, member):
+    def found(*flags):
+        return "10.0.0.7" in cluster.tenure("service", "get", "api", *flags, check=False).stdout
+
+    check = {"TTL": "10m", "Status": "passing"}
+    register(member, "api", Address="10.0.0.7", Tags=["blue"], Check=check)
+    until(lambda: found("--tag=blue"))
+    assert "api" in cluster.tenure("service", "list").stdout
+    put(member, "/v1/agent/check/fail/service:api")
+    until(lambda: not found() and found("--all"))
+    put(member, "/v1/agent/service/deregister/api")
+    until(lambda: not found("--all"))
+
+
+# ---- DNS
+
+
+def test_dns_knows_every_form_of_name(member):
+    external(member, "a", "web", "10.0.0.1", Tags=["blue"])
+    external(member, "b", "web", "10.0.0.2", Address="10.0.0.3", Port=81)
+    external(member, "c", "six", "fd00::1")
+    both = ["10.0.0.1", "10.0.0.3"]
+    first, second = (80, "a.node.dc1.consul."), (81, "0a000003.addr.dc1.consul.")
+    wanted = {
+        ("web.service.consul", A): both, ("WeB.SerVice.DC1.Consul", A): both,
+        ("blue.web.service.consul", A): ["10.0.0.1"], ("b.node.consul", A): ["10.0.0.2"],
+        ("0a000003.addr.dc1.consul", A): ["10.0.0.3"], ("six.service.consul", AAAA): ["fd00::1"],
+        ("web.service.consul", SRV): [first, second], ("_web._blue.service.consul", SRV): [first],
+        ("_web._tcp.service.consul", SRV): [first, second],
+    }
+    for tcp in False, True:
+        assert {it: dig(member, *it, tcp=tcp).data for it in wanted} == wanted
+    reply = dig(member, "Web.service.consul", SRV)
+    assert reply.name == "Web.service.consul." and {it.ttl for it in reply.answers} == {0}
+    assert reply.addresses == {first[1]: "10.0.0.1", second[1]: "10.0.0.3"}
+
+
+def test_aaaa_for_a_service_with_ipv4_only_is_no_error(member):
+    external(member, "a", "web")
+    for name in "web.service.consul", "a.node.consul":
+        reply = dig(member, name, AAAA)
+        assert (reply.code, reply.answers) == (0, [])
+
+
+def test_no_negative_answer_may_be_cached(member):
+    external(member, "a", "db")
+    for name, kind, code in [
+        ("web.service", A, NXDOMAIN), ("red.db.service", SRV, NXDOMAIN), ("x.node", A, NXDOMAIN),
+        ("nonsense", A, NXDOMAIN), ("db.service", AAAA, 0),
+    ]:
+        reply = dig(member, f"{name}.consul", kind)
+        assert (reply.code, reply.authority) == (code, [Record("consul.", SOA, 0, 0)]), name
+    external(member, "a", "web")
+    assert dig(member, "web.service.consul").data == ["10.0.0.1"]
+
+
+def test_srv_without_edns_has_records_first_and_says_that_it_is_truncated(member):
+    for n in range(9):
+        external(member, f"{n}{'x' * 60}", "web", f"10.0.0.{n + 1}")
+    reply = dig(member, "web.service.consul", SRV)
+    assert len(reply.message) <= 512 and reply.truncated and len(reply.answers) >= 3
+    reply = dig(member, "web.service.consul", SRV, tcp=True)
+    assert (len(reply.answers), len(reply.addresses), reply.truncated) == (9, 9, False)
+
+
+def test_haproxy_gets_all_30_instances_in_each_answer(member):
+    for n in range(30):
+        external(member, f"web-{n}", "web", f"10.0.0.{n + 1}")
+    replies = [dig(member, "_web._tcp.service.consul", SRV, edns=8192) for _ in range(10)]
+    for reply in replies:
+        assert (len(reply.answers), len(reply.addresses), reply.truncated) == (30, 30, False)
+    assert len({tuple(it.answers) for it in replies}) > 1, "the answers are not shuffled"
+
+
+def test_dns_answers_with_records_while_the_leader_dies(start):
+    cluster = start(3)
+    leader, follower = cluster.leader(), cluster.followers()[0]
+    register(leader, "web", Address="10.0.0.1")
+    until(lambda: dig(follower, "web.service.consul").data)
+    for n in range(30):
+        if n == 3:
+            leader.kill()
+        assert dig(follower, "web.service.consul").data == ["10.0.0.1"]
+        time.sleep(0.1)
+
+
+def test_dns_refuses_other_domains_and_survives_garbage(member):
+    external(member, "a", "web")
+    assert dig(member, "example.org").code == dig(member, "notconsul").code == REFUSED
+    good, rng = question("web.service.consul", A), random.Random(1)
+    # The last two are a name that points at itself, and an answer instead of a question.
+    unreadable = [good[:n] for n in range(len(good) - 4)]
+    unreadable += [good[:12] + b"\xc0\x0c\0\1\0\1", good[:2] + b"\x81" + good[3:]]
+    with connect(member.dns, socket.SOCK_DGRAM) as it:
+        for message in unreadable:
+            it.send(message)
+        while select.select([it], [], [], 1)[0]:
+            assert it.recv(65535)[3] & 15 == FORMERR
+        for _ in range(100):
+            it.send(bytes(rng.randrange(256) if rng.random() < 0.1 else byte for byte in good))
+    with connect(member.dns) as silent, connect(member.dns) as broken:
+        silent.sendall(b"\xff\xff")
+        broken.sendall(b"\0\x10" + rng.randbytes(100))
+        for tcp in True, False:
+            assert until(lambda: dig(member, "web.service.consul", tcp=tcp).data) == ["10.0.0.1"]
+
+
+# ---- Keys and transactions
+
+
+def test_every_key_is_kept_under_its_own_name(member):
+    keys = ["a//b", "a/b", "/a", "a", "a%2Fb", "a b#c", "a/../b", "a/", "ü"]
+    for key in keys:
+        assert put(member, f"/v1/kv/{quote(key)}", key.encode())
+    assert member.get("/v1/kv/?keys").json == sorted(keys)
+    assert entry(member, "%2Fa")["Key"] == "/a"
+    while keys:
+        key = keys.pop()
+        assert member.get(f"/v1/kv/{quote(key)}?raw").text == key
+        assert member.delete(f"/v1/kv/{quote(key)}").json
+        assert member.get("/v1/kv/?keys").json == sorted(keys)
+
+
+def test_a_transaction_takes_a_value_as_large_as_a_put_does(member):
+    value = random.Random(1).randbytes(LIMIT)
+    put(member, "/v1/kv/put", value)
+    put(member, "/v1/txn", [operation("set", "txn", value)])
+    assert member.put("/v1/kv/put", value + b"x").status == 413
+    assert member.put("/v1/txn", [operation("set", "txn", value + b"x")]).status == 413
+    assert member.get("/v1/kv/put?raw").body == member.get("/v1/kv/txn?raw").body == value
+
+
+def test_a_transaction_is_one_commit(member):
+    wait = Wait(member, "/v1/kv/?recurse")
+    put(member, "/v1/txn", [operation("set", f"k{n}") for n in range(128)])
+    answer = wait.news()
+    assert [it["ModifyIndex"] for it in answer.json] == [answer.index] * 128
+
+
+def test_a_refused_transaction_names_every_failed_operation_and_changes_nothing(member):
+    answer = member.put("/v1/txn", [
+        operation("set", "a"), operation("get", "missing"), operation("set", "b"),
+        operation("cas", "c", Index=99), operation("lock", "d", Session=NO_SESSION),
+    ])
+    assert answer.status == 409
+    assert [it["OpIndex"] for it in json.loads(answer.body)["Errors"]] == [1, 3, 4]
+    assert member.get("/v1/kv/?keys").json == []
+
+
+def test_a_reader_of_a_prefix_can_ask_for_the_changes_only(member):
+    for batch in range(100 if SLOW else 3):
+        put(member, "/v1/txn", [operation("set", f"tree/{batch}/{n}") for n in range(100)])
+    path = "/v1/kv/tree/?recurse&changes"
+    wait = Wait(member, path, index=member.get("/v1/kv/tree/?recurse").index)
+    put(member, "/v1/kv/other")
+    put(member, "/v1/kv/tree/1/1", b"new")
+    changed = wait.news()
+    assert changed.json == [entry(member, "tree/1/1")]
+    wait = Wait(member, path, index=changed.index)
+    member.delete("/v1/kv/tree/2/2")
+    deleted = wait.news()
+    (gone,) = deleted.json
+    assert (gone["Key"], gone["ModifyIndex"], gone["Deleted"]) == ("tree/2/2", deleted.index, True)
+
+
+def test_a_key_with_a_ttl_vanishes_without_a_session(member):
+    put(member, "/v1/kv/day?ttl=24h")
+    started = time.monotonic()
+    put(member, "/v1/kv/short?ttl=3s")
+    assert member.get("/v1/session/list").json == []
+    until(lambda: entry(member, "short") is None)
+    assert since(started) >= 3
+    assert entry(member, "day")
+
+
+# ---- Bad input
+
+
+def test_bad_input_gets_consuls_status_and_a_sentence_and_changes_nothing(member):
+    service, check = "/v1/agent/service/register", "/v1/agent/check/register"
+    script = {"Name": "x", "Args": ["true"], "Interval": "1s"}
+    cases = [
+        (400, "PUT", "/v1/session/create", b"{"), (400, "PUT", "/v1/txn", b"[" * 100_000),
+        (400, "PUT", "/v1/catalog/register", b"\xff"), (400, "PUT", "/v1/kv/", b"x"),
+        (400, "PUT", "/v1/kv/a?cas=x", b"x"), (400, "PUT", "/v1/kv/a?ttl=x", b"x"),
+        (400, "PUT", f"/v1/kv/a?cas=0&acquire={NO_SESSION}", b"x"),
+        (400, "GET", "/v1/kv/a?stale&consistent", None), (400, "GET", "/v1/kv/a?index=x", None),
+        (400, "GET", "/v1/kv/a?index=1&wait=x", None), (400, "GET", "/v1/health/service/", None),
+        (400, "PUT", service, {"Port": 80}), (400, "PUT", service, {"Name": "x", "Other": 1}),
+        (400, "PUT", service, {"Name": "x", "Port": "eighty"}),
+        (400, "PUT", service, {"Name": "x", "Check": {"HTTP": "http://localhost/"}}),
+        (400, "PUT", service, {"Name": "x", "Check": script}), (400, "PUT", check, script),
+        (400, "PUT", check, {**script, "DockerContainerID": "abc", "Shell": "/bin/sh"}),
+        (400, "PUT", check, {"Name": "x", "TTL": "1m", "Status": "fine"}),
+        (400, "PUT", "/v1/agent/maintenance", None),
+        (404, "GET", "/v1/unknown", None), (404, "PUT", "/v1/agent/check/pass/unknown", None),
+        (404, "PUT", "/v1/agent/service/deregister/unknown", None),
+        (405, "POST", "/v1/kv/a", b"x"), (405, "GET", "/v1/session/create", None),
+        (413, "PUT", "/v1/txn", [operation("set", "a")] * 129),
+        (500, "PUT", f"/v1/kv/a?acquire={NO_SESSION}", b"x"),
+        (500, "PUT", "/v1/session/create", {"TTL": "1s"}),
+        (500, "PUT", "/v1/session/create", {"Node": "unknown"}),
+    ]
+    state = "kv/?recurse", "session/list", "catalog/services", "health/state/any"
+    before, wrong = [member.get(f"/v1/{path}").body for path in state], []
+    for wanted, method, path, body in cases:
+        answer = request(member.http, method, path, body)
+        if answer.status != wanted or " " not in answer.text:
+            wrong.append(f"{method} {path} {body!r:.100}: {answer}, not {wanted}")
+        assert answer.status != 405 or "PUT" in answer.headers["Allow"]
+    assert not wrong, "\n".join(wrong)
+    answer = member.put(service, {"Name": "x", "Checks": [{"TTL": "1m"}] * 1000})
+    assert answer.status in (400, 500) and "too many checks" in answer.text, answer
+    assert [member.get(f"/v1/{path}").body for path in state] == before
+
+
+def test_a_body_has_a_limit_even_without_a_length(member):
+    for path in "/v1/kv/a", "/v1/txn", "/v1/session/create", "/v1/agent/service/register":
+        with connect(member.http) as it:
+            head = f"PUT {path} HTTP/1.1\r\nHost: {member.http}\r\nTransfer-Encoding: chunked"
+            it.sendall(f"{head}\r\n\r\n".encode())
+            with contextlib.suppress(ConnectionError):
+                for _ in range(1000):
+                    it.sendall(b"10000\r\n" + b" " * 0x10000 + b"\r\n")
+            # A server that closes with unread input may reset the connection before we read.
+            with contextlib.suppress(ConnectionResetError):
+                assert it.recv(12) == b"HTTP/1.1 413", path
+    assert entry(member, "a") is None
+
+
+def test_without_a_leader_the_answer_is_500(start):
+    cluster = start(3)
+    alone = cluster.followers()[0]
+    for other in cluster.members:
+        if other is not alone:
+            other.kill()
+    until(lambda: alone.get("/v1/status/leader").json == "")
+    requests = ("GET", "/v1/kv/a"), ("PUT", "/v1/kv/a"), ("PUT", f"/v1/session/renew/{NO_SESSION}")
+    for connection in [send(alone.http, *it) for it in requests]:
+        answer = Answer(connection)
+        assert answer.status == 500 and "leader" in answer.text, answer
+
+
+def test_with_a_full_disk_writes_get_500_and_reads_work(member):
+    put(member, "/v1/kv/a", b"1")
+    member.kill()
+    member.command.append("--disk-reserve=1000000GiB")
+    member.start(wait=False)
+    until(lambda: member.get("/v1/kv/a?raw").body == b"1")
+    until(lambda: member.put("/v1/kv/probe", os.urandom(8)).status != 200)
+    answer = member.put("/v1/kv/a", b"2")
+    assert answer.status == 500 and "disk" in answer.text, answer
+    assert member.get("/v1/kv/a?raw").body == b"1"
+
+
+# ---- Access and moving in
+
+
+def test_tokens_are_those_of_tenures_users(start):
+    cluster = start(1, "--bcrypt-cost=4")
+    member, agent = cluster.members[0], cluster.agent("web-1")
+    put(member, "/v1/kv/secret", b"hidden")
+    external(member, "vault-1", "vault")
+    for words in [
+        "role add app", "role grant app read,write keys --prefix app/",
+        "role grant app read,write services --name web", "user add root --password-file -",
+        "user add ann --role app --password-file -", "access enable",
+    ]:
+        cluster.tenure(*words.split(), "--command-timeout=60s", input="long-password")
+    login, as_json = {"user": "ann", "password": "long-password"}, "application/json"
+    token = request(member.client, "POST", "/v1/access:login", login, {"Content-Type": as_json})
+    token = token.json["token"]
+    for server in member, agent:
+        for headers in {}, {"X-Consul-Token": "nonsense"}, {"X-Consul-Token": "ann:wrong"}:
+            assert server.get("/v1/kv/secret", headers=headers).status == 403
+            assert server.put("/v1/kv/app/a", headers=headers).status == 403
+        for ann in [
+            {"X-Consul-Token": token}, {"X-Consul-Token": "ann:long-password"},
+            {"Authorization": f"Bearer {token}"},
+        ]:
+            assert put(server, "/v1/kv/app/a", b"1", headers=ann)
+            assert server.get("/v1/kv/app/a?raw", headers=ann).body == b"1"
+    ann = {"X-Consul-Token": token}
+    put(member, "/v1/agent/service/register", {"Name": "web"}, headers=ann)
+    assert len(member.get("/v1/health/service/web", headers=ann).json) == 1
+    for method, path, body in [
+        ("GET", "kv/secret", None), ("PUT", "kv/secret", b"x"), ("DELETE", "kv/?recurse", None),
+        ("PUT", "agent/service/register", {"Name": "vault"}), ("GET", "snapshot", None),
+        ("PUT", "catalog/deregister", {"Node": "vault-1"}),
+    ]:
+        assert request(member.http, method, f"/v1/{path}", body, ann).status == 403, path
+    for verb in "get", "set":
+        assert member.put("/v1/txn", [operation(verb, "secret")], headers=ann).status in (403, 409)
+    # A list may be refused or filtered, but it must not show what the user may not read.
+    for path in "kv/?recurse", "kv/?keys", "health/service/vault", "catalog/node/vault-1":
+        answer = member.get(f"/v1/{path}", headers=ann)
+        assert answer.status == 403 or not {"secret", "vault"} & set(answer.text.split('"')), path
+    root = {"X-Consul-Token": "root:long-password"}
+    assert member.get("/v1/kv/secret?raw", headers=root).body == b"hidden"
+
+
+def test_the_binary_starts_as_consul_agent_with_a_config_file(tmp_path):
+    consul = tmp_path / "consul"
+    consul.symlink_to(os.path.abspath(os.environ["TENURE"]))
+    assert json.loads(subprocess.check_output([consul, "version", "-format=json"]))["Version"]
+    with Consul(config={"enable_syslog": False}, binary=str(consul)) as cluster:
+        member = cluster.members[0]
+        assert member.get("/v1/agent/self").json["Config"]["NodeName"] == member.name
+        assert dig(member, f"{member.name}.node.consul").data == ["127.0.0.1"]
+        roots = member.get("/v1/agent/connect/ca/roots").json
+        assert roots["ActiveRootID"] in [it["ID"] for it in roots["Roots"]]
+        assert "enable_syslog" in member.log(), "it does not name the keys that it ignores"
+        put(member, "/v1/kv/a", b"kept")
+        member.process.send_signal(signal.SIGINT)
+        member.process.wait(60)
+        assert os.listdir(member.data)
+        member.start()
+        assert member.get("/v1/kv/a?raw").body == b"kept"
