@@ -25,7 +25,7 @@ GROUPS = "^TestAPI_(Client|KV|Lock|Semaphore|Session|Status|Snapshot|Event|Catal
 PROCESSES = 8
 
 
-def run(folder, test):
+def run(folder, test, tries=5):
     """Returns the output of a test that failed, or None."""
     command = [f"{folder}/api.test", "-test.v", "-test.timeout=3m", f"-test.run=^{test}$"]
     environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "TMPDIR": folder}
@@ -39,6 +39,9 @@ def run(folder, test):
             os.killpg(process.pid, signal.SIGKILL)
         log.seek(0)
         output = log.read()
+    # The test looks for a free block at random, and gives up after ten tries. It has not begun then.
+    if "freeport: cannot allocate port block" in output and tries > 1:
+        return run(folder, test, tries - 1)
     return None if status == 0 and f"--- PASS: {test} " in output else output
 
 
@@ -56,15 +59,16 @@ def main():
         assert left_out <= set(tests), f"unknown tests in go_client.txt: {left_out - set(tests)}"
         tests = [it for it in tests if options.all or it not in left_out]
         tests = [it for it in tests if re.search(options.only, it)]
-        failed = 0
+        failed = []
         with ThreadPoolExecutor(PROCESSES) as pool:
             for test, output in zip(tests, pool.map(lambda test: run(folder, test), tests)):
                 if output is not None:
-                    failed += 1
-                    print(*(f"  | {line[:400]}" for line in output.splitlines()[:100]), sep="\n")
+                    failed.append(output)
                 print("ok  " if output is None else "FAIL", test, flush=True)
-    print(f"{len(tests) - failed} passed, {failed} failed")
-    sys.exit(failed > 0)
+    for output in failed:
+        print(*(f"  | {line[:400]}" for line in output.splitlines()[:100]), sep="\n")
+    print(f"{len(tests) - len(failed)} passed, {len(failed)} failed")
+    sys.exit(bool(failed))
 
 
 main()
