@@ -1370,7 +1370,7 @@ impl Machine {
     /// The key by which other systems recognise the work. It is the same for all attempts.
     fn effect_key(&self, key: &ObjectKey, first_attempt: Revision) -> String {
         let parts = [&self.issuer[..], &first_attempt.0.to_be_bytes(), key.as_bytes()];
-        Sha256::digest(parts.concat()).iter().map(|byte| format!("{byte:02x}")).collect()
+        format!("{:x}", Sha256::digest(parts.concat()))
     }
 
     /// A record as callers see it, without checkpoints and result.

@@ -390,7 +390,11 @@ impl Keys {
     fn bounds(&self, list: &Ordered<Record>, span: &Span) -> (ItemPosition, ItemPosition) {
         let start = span.start.as_bytes();
         let from = list.seek(|r| r.key() < start);
+        let has_start = |position| list.at(position).is_some_and(|r| r.key() == start);
         let to = match &span.end {
+            // A key usually has one record or none, which needs no second search.
+            None if !has_start(from) => from,
+            None if !has_start(list.next(from)) => list.next(from),
             None => list.seek(|r| r.key() <= start),
             Some(end) => list.seek(|r| r.key() < end.as_bytes()),
         };
