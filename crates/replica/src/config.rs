@@ -42,6 +42,7 @@ pub struct Config {
     /// Random bytes: the storage id of a new folder, and the issuer id of a new cluster.
     pub random: [u8; 32],
 
+    /// Each start fills a segment of this length with zeros before it answers.
     pub first_segment_bytes: u64,
     pub segment_bytes: u64,
     /// A snapshot is written after this many bytes of log.
@@ -121,7 +122,7 @@ impl Config {
             seed: boot,
             boot,
             random,
-            first_segment_bytes: 1 << 20,
+            first_segment_bytes: 256 << 10,
             segment_bytes: 16 << 20,
             snapshot_log_bytes: 64 << 20,
             max_batch_bytes: 1 << 20,

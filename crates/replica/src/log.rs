@@ -50,7 +50,7 @@ const SMALL_SEGMENT_BYTES: u64 = 64 << 10;
 const MARK_EVERY_BYTES: u32 = 64 << 10;
 /// How many old segments are kept for reuse.
 const SPARES_MAX: usize = 2;
-/// A segment grows in steps of this, or of the length of a first segment if that is less, so it
+/// A segment grows in steps of this, or of the length of a whole segment if that is less, so it
 /// seldom has to grow.
 const GROW_BYTES: u64 = 1 << 20;
 /// The length of the record of a growth. Each segment keeps this much room at its end, so that the
@@ -84,6 +84,12 @@ pub(crate) fn holds_records(disk: &mut dyn Disk, name: &str) -> Result<bool, Ope
 pub(crate) struct Sizes {
     pub(crate) first_segment: u64,
     pub(crate) segment: u64,
+}
+
+impl Sizes {
+    fn growth(self) -> u64 {
+        self.segment.min(GROW_BYTES)
+    }
 }
 
 /// One file of the log.
@@ -260,7 +266,7 @@ impl Log {
         let mut files = Files::find(disk, identity)?;
         let (recovered, segments, tail) = files.read(disk, identity)?;
         files.check(&recovered, covered)?;
-        files.make_way(disk, 2 * sizes.first_segment)?;
+        files.make_way(disk, 2 * sizes.growth())?;
         let mut log = Self::new(identity, sizes, files.next_id, &recovered);
         files.unused.extend(log.resume(disk, segments, &tail, &recovered)?);
         log.recycle(disk, files.unused)?;
@@ -340,7 +346,7 @@ impl Log {
         }
         self.seal_pending(id, HEADER_BYTES as u32, 0);
         let end = self.pending.len() as u32;
-        let is_tight = disk.free_bytes().is_ok_and(|free| free < 32 * self.sizes.first_segment);
+        let is_tight = disk.free_bytes().is_ok_and(|free| free < 32 * self.sizes.growth());
         let first = self.sizes.first_segment.min(if is_tight { SMALL_SEGMENT_BYTES } else { u64::MAX });
         let len = first.max(u64::from(end) + GROWN_BYTES);
         remove_if_there(disk, PREPARE_TEMPORARY).during("make room for", &file)?;
@@ -555,7 +561,7 @@ impl Log {
     /// Fills a file with zeros until the waiting records fit after `end`, syncs it, and returns its
     /// length.
     fn lengthen(&mut self, disk: &mut dyn Disk, file: &str, len: u64, end: u32) -> Result<u64, Fault> {
-        let zeros = vec![0; self.sizes.first_segment.min(GROW_BYTES) as usize];
+        let zeros = vec![0; self.sizes.growth() as usize];
         let mut at = len;
         while !self.fits(end, at) {
             write_synced(disk, file, at, &zeros)?;
