@@ -69,7 +69,7 @@ impl Logins {
         let mut file = std::fs::OpenOptions::new().write(true).create_new(true).mode(0o600).open(path)?;
         let ip = if address.ip().is_unspecified() { Ipv4Addr::LOCALHOST.into() } else { address.ip() };
         let scheme = if crate::config::takes_only_tls(config, address) { "https://" } else { "" };
-        writeln!(file, "{token}\n{scheme}{}", SocketAddr::new(ip, address.port()))?;
+        file.write_all(format!("{token}\n{scheme}{}\n", SocketAddr::new(ip, address.port())).as_bytes())?;
         let passwords = Passwords::new(config.bcrypt_cost);
         let admin = passwords.digest("", &token);
         // `check` has refused invalid keys.
@@ -163,6 +163,7 @@ impl Context {
     pub(crate) async fn admit(mut self, call: &Call, path: &'static str) -> Result<Self, Unknown> {
         self.audited.clone_from(&call.audited);
         self.peer = call.peer;
+        self.handle.gathers = call.gathers;
         let mode = self.access.borrow().mode;
         let is_near = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
         if self.settings.needs_users && mode != AccessMode::On && !is_near() {

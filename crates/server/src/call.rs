@@ -58,6 +58,8 @@ pub struct Call {
     /// From `grpc-timeout`. The front enforces it. A service may use it to refuse a call that
     /// cannot finish in time.
     pub deadline: Option<tokio::time::Instant>,
+    /// The task of this call may make others at the same moment, and all should share a sync.
+    pub(crate) gathers: bool,
 }
 
 impl Call {
@@ -71,6 +73,7 @@ impl Call {
             share: Share::of_nobody(),
             audited: None,
             deadline: None,
+            gathers: false,
         }
     }
 }
@@ -189,6 +192,14 @@ pub struct Status {
 impl Status {
     pub fn new(code: Code, message: impl Into<String>) -> Self {
         Self { code, message: message.into(), details: Bytes::new(), problem: None }
+    }
+
+    /// There is no memory for the answer. A change must not look like a refused one.
+    pub(crate) fn unsent(spent: Spent, is_read: bool) -> Self {
+        if is_read {
+            return spent.into();
+        }
+        Self::new(Code::Unknown, format!("the request was carried out, but its answer cannot be sent: {spent}"))
     }
 
     pub fn invalid_argument(message: impl Into<String>) -> Self {

@@ -7,9 +7,11 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use futures_util::future::{BoxFuture, FutureExt as _, try_join_all};
+use bytes::Bytes;
+use futures_util::future::{BoxFuture, FutureExt as _, TryFutureExt as _, try_join_all};
 use tenure_machine::MemberId;
 use tenure_replica::{Member, Status};
+use tenure_wire::tenure::v1;
 use tokio::net::TcpListener;
 use tokio::sync::{Mutex, oneshot};
 use tokio::task::JoinHandle;
@@ -17,7 +19,7 @@ use tokio::task::JoinHandle;
 use crate::access::Logins;
 use crate::as_etcd;
 use crate::audit::Audit;
-use crate::call::Router;
+use crate::call::{Answer, Call, Face, Router};
 use crate::certs;
 use crate::clock;
 use crate::config::{
@@ -32,6 +34,7 @@ use crate::core::{absence, majority};
 use crate::doors::consul::Consul;
 use crate::doors::consul::dns::DnsPort;
 use crate::doors::http::Front;
+use crate::doors::transcode::problem;
 use crate::doors::zookeeper::ZooKeeper;
 use crate::doors::{audited, etcd, native};
 use crate::duties::{checks, probes, schedules};
@@ -56,6 +59,7 @@ pub struct Server {
     stop_front: Mutex<Option<oneshot::Sender<()>>>,
     front: Mutex<Option<JoinHandle<io::Result<()>>>>,
     audit: Option<Arc<Audit>>,
+    services: Front,
 }
 
 impl Server {
@@ -159,7 +163,7 @@ impl Server {
         tasks.push(tokio::spawn(certs::ends::watch(certificates_of_operator(&config))));
         let zookeeper = zookeeper_listener(&config)?;
         let front = front(&config, &own_peer, tls, &context, audit.as_ref())?;
-        let pages = front.pages();
+        let (services, pages) = (front.clone(), front.pages());
         let clients = std::iter::once(listener).chain(more).map(|listener| (front.clone(), listener));
         let mut all: Vec<_> =
             clients.chain(for_metrics.into_iter().map(|listener| (pages.clone(), listener))).collect();
@@ -203,12 +207,24 @@ impl Server {
         }
         let front = tokio::spawn(async move { try_join_all(serving).await.map(drop) });
         let (stop_front, front) = (Mutex::new(Some(stop_front)), Mutex::new(Some(front)));
-        Ok(Self { address, driver, peers, tasks, stop_front, front, audit })
+        Ok(Self { address, driver, peers, tasks, stop_front, front, audit, services })
     }
 
     /// Where clients connect.
     pub fn address(&self) -> SocketAddr {
         self.address
+    }
+
+    /// A function that makes unary calls of the native API without a connection, on the task that
+    /// awaits them. It takes the path of a method and the encoded request. The caller has no login.
+    pub fn in_process(
+        &self,
+    ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<> {
+        let (services, call) = (self.services.clone(), Call { gathers: true, ..Call::local(Face::Grpc) });
+        move |path, message| {
+            let answer = services.unary(path, call.clone(), message);
+            answer.map_ok(Answer::into_bytes).map_err(|status| problem::error_of(&status).into_owned()).boxed()
+        }
     }
 
     /// Waits until this member has joined, follows a leader, and uses the same rules as all others:

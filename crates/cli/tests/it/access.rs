@@ -224,6 +224,27 @@ fn rights_are_sentences_and_refusals_say_which_one_is_missing() {
 }
 
 #[test]
+fn each_call_of_a_batch_needs_its_right() {
+    let server = Server::start(&[]);
+    let root = Person::new(&server);
+    root.rule();
+    root.ok(&["role", "add", "reader"]);
+    root.ok(&["role", "grant", "reader", "read", "all"]);
+    root.ok(&["user", "add", "ann", "--role", "reader", "--password-file", &root.file("ann", "first")]);
+    let login = server.post("/v1/access:login", json!({ "user": "ann", "password": "first" }).to_string());
+    let login: Value = serde_json::from_str(&login.body).unwrap();
+    let put = json!({ "path": "/v1/kv:put", "body": { "key": "k" } });
+    let batch = json!({ "calls": [{ "method": "GET", "path": "/v1/kv/k" }, put] }).to_string();
+    let statuses = |headers: &str| {
+        let answer = http(&server.address, "POST", "/v1/batch", headers, batch.as_bytes()).unwrap();
+        let answer: Value = serde_json::from_str(&answer.body).unwrap();
+        [0, 1].map(|call| answer["answers"][call]["status"].as_u64().unwrap())
+    };
+    assert_eq!(statuses(""), [401, 401]);
+    assert_eq!(statuses(&format!("authorization: Bearer {}\r\n", login["token"].as_str().unwrap())), [404, 403]);
+}
+
+#[test]
 fn secrets_on_the_command_line_are_refused() {
     let server = Server::start(&[]);
     let person = Person::new(&server);

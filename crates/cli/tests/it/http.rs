@@ -37,9 +37,10 @@ impl Call {
     }
 
     /// The fields of its message.
-    fn fields<'d>(&self, document: &'d Value) -> &'d Value {
+    fn fields<'d>(&'d self, document: &'d Value) -> &'d Value {
         let content = &self.operation["requestBody"]["content"]["application/json"];
-        let name = content["schema"]["$ref"].as_str().unwrap().rsplit('/').next().unwrap();
+        let Some(reference) = content["schema"]["$ref"].as_str() else { return &content["schema"]["properties"] };
+        let name = reference.rsplit('/').next().unwrap();
         &document["components"]["schemas"][name]["properties"]
     }
 

@@ -275,7 +275,7 @@ mod watchers {
     use tenure_wire::etcd::etcdserverpb as pb;
     use tenure_wire::etcd::etcdserverpb::watch_request::RequestUnion;
 
-    use crate::common::Server;
+    use crate::common::{Server, metric};
 
     const MIB: usize = 1 << 20;
     /// The flow-control window of a stream: a client that does not read gets no more than this.
@@ -361,15 +361,9 @@ mod watchers {
         }
     }
 
-    fn metric(server: &Server, name: &str) -> f64 {
-        let page = server.get("/metrics").body;
-        let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}"));
-        line.trim().parse().unwrap()
-    }
-
     async fn until_watched(server: &Server, watchers: f64) {
         let until = Instant::now() + Duration::from_secs(30);
-        while metric(server, "etcd_debugging_mvcc_watcher_total") < watchers {
+        while metric(&server.address, "etcd_debugging_mvcc_watcher_total") < watchers {
             assert!(Instant::now() < until, "the watchers are not there");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
@@ -428,7 +422,7 @@ mod watchers {
         }
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 200 << 20, "{} MiB more", grown >> 20);
-        assert!(metric(&server, "tenure_buffer_bytes{what=\"watch\"}") < 64e6);
+        assert!(metric(&server.address, "tenure_buffer_bytes{what=\"watch\"}") < 64e6);
         // Each watcher gets every event once it reads.
         for watch in &mut watches[..20] {
             assert!(watch.read::<pb::WatchResponse>().await.created);
@@ -455,7 +449,7 @@ mod watchers {
             stream
         };
         let _streams: Vec<std::net::TcpStream> = (0..STREAMS).map(open).collect();
-        while metric(&server, "tenure_watch_streams") < STREAMS as f64 {
+        while metric(&server.address, "tenure_watch_streams") < STREAMS as f64 {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
         let mut worst = Duration::ZERO;

@@ -12,6 +12,7 @@ mod access;
 mod audit;
 mod backup;
 mod bad_input;
+mod batch;
 mod commands;
 mod completion;
 mod config;

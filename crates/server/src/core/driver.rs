@@ -33,8 +33,8 @@ use crate::core::caller::{AccessView, Who};
 use crate::core::disk_fs::FsDisk;
 use crate::core::dispatcher::{Dispatcher, Watch};
 use crate::core::handle::{
-    Answer, Failure, Figures, Handle, Query, RenewReply, Renewals, Renewed, Request, SessionRef, SliceRequest, View,
-    Written,
+    Answer, DriverShared, Failure, Figures, Handle, Query, RenewReply, Renewals, Renewed, Request, SessionRef,
+    SliceRequest, View, Written,
 };
 use crate::core::heavy::{HeavyWrites, LIGHT_KEYS};
 use crate::core::identity::Identity;
@@ -219,9 +219,8 @@ impl Driver {
         ready: oneshot::Sender<()>,
     ) -> std::io::Result<Self> {
         let (events, queue) = turns::turns(QUEUE_MAX);
-        let handle = Handle {
+        let handle = Handle::new(DriverShared {
             events: events.clone(),
-            who: Who::default(),
             access: Arc::new(tokio::sync::watch::Sender::new(Arc::new(AccessView::of(member.machine())))),
             identity: Arc::new(Identity::new(member.status().member.0)),
             facts: Arc::default(),
@@ -231,7 +230,7 @@ impl Driver {
             trips: door.trips.clone(),
             figures: Arc::default(),
             stopping: Arc::default(),
-        };
+        });
         let (jobs, job_queue) = std::sync::mpsc::channel::<Job>();
         let worker_events = events;
         let worker = std::thread::Builder::new()

@@ -242,9 +242,24 @@ pub(crate) struct Figures {
 /// Sends requests to the driver. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Handle {
-    pub(crate) events: Events<Loop>,
+    shared: Arc<DriverShared>,
     /// The caller for whom requests are sent.
     pub(crate) who: Who,
+    /// Requests wait for the other requests that their task is about to send.
+    pub(crate) gathers: bool,
+}
+
+impl std::ops::Deref for Handle {
+    type Target = DriverShared;
+
+    fn deref(&self) -> &DriverShared {
+        &self.shared
+    }
+}
+
+/// What all handles share with the driver. Each call clones a handle, so this is behind one `Arc`.
+pub(crate) struct DriverShared {
+    pub(crate) events: Events<Loop>,
     /// Users and namespaces, as this member knows them.
     pub(crate) access: Arc<tokio::sync::watch::Sender<Arc<AccessView>>>,
     pub(crate) identity: Arc<Identity>,
@@ -264,9 +279,8 @@ impl Handle {
     /// A handle without a driver: the test takes the events from the queue.
     pub(crate) fn unserved(queue_max: usize) -> (Self, Queue<Loop>) {
         let (events, queue) = turns::turns(queue_max);
-        let handle = Self {
+        let handle = Self::new(DriverShared {
             events,
-            who: Who::default(),
             access: Arc::default(),
             identity: Arc::default(),
             facts: Arc::default(),
@@ -276,15 +290,23 @@ impl Handle {
             trips: Arc::default(),
             figures: Arc::default(),
             stopping: Arc::default(),
-        };
+        });
         (handle, queue)
     }
 }
 
 impl Handle {
+    pub(crate) fn new(shared: DriverShared) -> Self {
+        Self { shared: Arc::new(shared), who: Who::default(), gathers: false }
+    }
+
     fn send(&self, event: Event) -> Result<(), Failure> {
+        self.count(self.events.request(event))
+    }
+
+    fn count(&self, sent: Result<(), SendError<Event>>) -> Result<(), Failure> {
         self.facts.requests.fetch_add(1, Ordering::Relaxed);
-        match self.events.request(event) {
+        match sent {
             Ok(()) => Ok(()),
             Err(SendError::Full(_)) => {
                 self.facts.overloaded.fetch_add(1, Ordering::Relaxed);
@@ -321,7 +343,13 @@ impl Handle {
         let lost = if matches!(request, Request::Write(_)) { Failure::Unknown } else { Failure::Stopping };
         let (reply, answer) = oneshot::channel();
         let caller = Caller::Call { answer: reply, _held: account::of_call() };
-        self.send(Event::Request { request: request.signed(&self.who), who: self.who.clone(), caller })?;
+        let event = Event::Request { request: request.signed(&self.who), who: self.who.clone(), caller };
+        if self.gathers {
+            self.count(self.events.gather(event))?;
+            self.events.end_gathering().await;
+        } else {
+            self.send(event)?;
+        }
         answer.await.unwrap_or(Err(lost))
     }
 

@@ -6,6 +6,9 @@
 //! serves no other caller. So it may do this for a limited number of turns only, and no longer
 //! after a turn that was slow or had several requests.
 //!
+//! A caller may have several requests at once, such as a batch. It queues them all before a turn
+//! begins, so they share a sync, and they count as one request.
+//!
 //! Only one thread runs the core at a time. An event in the queue is seen by a turn that begins
 //! later. When the queue is full, sending fails; the queue never grows beyond its limit. A turn
 //! that returns [`Next::End`] is the last one.
@@ -64,6 +67,8 @@ pub(crate) fn turns<C: Core>(max: usize) -> (Events<C>, Queue<C>) {
         lent: AtomicU32::new(0),
         called: AtomicBool::new(false),
         thread: OnceLock::new(),
+        gatherer: Mutex::new(None),
+        companions: AtomicUsize::new(0),
     });
     (Events { sender, shared: shared.clone(), max }, Queue { receiver, shared })
 }
@@ -79,6 +84,10 @@ struct Shared<C: Core> {
     /// The core's own thread must run a turn, even without events.
     called: AtomicBool,
     thread: OnceLock<Thread>,
+    /// The task that has queued a request, and may add others before it asks for a turn.
+    gatherer: Mutex<Option<tokio::task::Id>>,
+    /// The requests that were added in this way since the last turn.
+    companions: AtomicUsize,
 }
 
 impl<C: Core> Shared<C> {
@@ -155,6 +164,27 @@ impl<C: Core> Events<C> {
         Ok(())
     }
 
+    /// Like `request`, but no turn begins before [`Self::end_gathering`], which must follow.
+    pub(crate) fn gather(&self, event: C::Event) -> Result<(), SendError<C::Event>> {
+        self.queue(event)?;
+        let task = tokio::task::try_id();
+        if std::mem::replace(&mut *lock(&self.shared.gatherer), task) == task && task.is_some() {
+            self.shared.companions.fetch_add(1, Ordering::Relaxed);
+        }
+        Ok(())
+    }
+
+    /// Lets this task queue its other requests, and then begins a turn.
+    pub(crate) async fn end_gathering(&self) {
+        let dropped = WakeIfDropped(&self.shared);
+        tokio::task::yield_now().await;
+        std::mem::forget(dropped);
+        *lock(&self.shared.gatherer) = None;
+        if self.shared.has_events() && !self.take_turn() {
+            self.shared.wake();
+        }
+    }
+
     /// True if the queue is so full that senders who can wait should wait.
     pub(crate) fn is_half_full(&self) -> bool {
         self.shared.waiting.load(Ordering::Relaxed) > self.max / 2 && !self.shared.closed.load(Ordering::Relaxed)
@@ -181,6 +211,15 @@ impl<C: Core> Events<C> {
         let _call = CallIfPanicking(&self.shared);
         desk.lent_turn(&self.shared);
         true
+    }
+}
+
+/// A queued request must not wait for the next timer because its caller has gone.
+struct WakeIfDropped<'a, C: Core>(&'a Shared<C>);
+
+impl<C: Core> Drop for WakeIfDropped<'_, C> {
+    fn drop(&mut self) {
+        self.0.wake();
     }
 }
 
@@ -262,7 +301,9 @@ struct Desk<C: Core> {
 
 impl<C: Core> Desk<C> {
     fn turn(&mut self) -> Turn {
-        let turn = self.core.turn(self.queue.ready().take(TURN_MAX));
+        let companions = self.queue.shared.companions.swap(0, Ordering::Relaxed);
+        let mut turn = self.core.turn(self.queue.ready().take(TURN_MAX));
+        turn.requests -= companions.min(turn.requests.saturating_sub(1));
         self.next = turn.next;
         turn
     }
@@ -400,6 +441,43 @@ mod tests {
         callers.into_iter().for_each(|caller| caller.join().unwrap());
         assert!(turns.lock().unwrap().contains_key(&own.thread().id()));
         assert!(events.try_send(Said::End).is_ok());
+        own.join().unwrap();
+    }
+
+    #[tokio::test]
+    async fn requests_of_one_task_count_as_one() {
+        let (events, own, _) = start(Duration::ZERO);
+        let caller = tokio::spawn(async move {
+            let ask = async || {
+                let (reply, answer) = channel();
+                assert!(events.gather(Said::Ask(reply)).is_ok());
+                events.end_gathering().await;
+                answer.recv_timeout(Duration::from_secs(20)).expect("every request is answered")
+            };
+            let me = std::thread::current().id();
+            let mut rounds = 0;
+            while tokio::join!(ask(), ask()) != (me, me) {
+                rounds += 1;
+                assert!(rounds < 5_000, "the caller never counts as lone");
+                std::thread::sleep(Duration::from_millis(1));
+            }
+            assert!(events.request(Said::End).is_ok());
+        });
+        caller.await.unwrap();
+        own.join().unwrap();
+    }
+
+    #[tokio::test]
+    async fn a_gathered_request_runs_even_if_its_caller_has_gone() {
+        let (events, own, _) = start(Duration::ZERO);
+        ask(&events);
+        // By now the core's own thread sleeps for a minute.
+        std::thread::sleep(Duration::from_millis(50));
+        let (reply, answer) = channel();
+        assert!(events.gather(Said::Ask(reply)).is_ok());
+        assert!(futures_util::FutureExt::now_or_never(events.end_gathering()).is_none());
+        assert!(answer.recv_timeout(Duration::from_secs(20)).is_ok());
+        assert!(events.request(Said::End).is_ok());
         own.join().unwrap();
     }
 

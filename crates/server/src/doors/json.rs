@@ -69,13 +69,15 @@ fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
     if field.is_list() {
         return None;
     }
-    let kind = field.parent_message();
-    let (name, of) = match field.kind() {
-        Kind::Bytes => (field.name().strip_suffix("_bytes")?.to_owned(), Kind::String),
-        Kind::String => (format!("{}_bytes", field.name()), Kind::Bytes),
-        _ => return None,
+    let is_pair = |text: &FieldDescriptor, bytes: &FieldDescriptor| {
+        bytes.name().strip_suffix("_bytes") == Some(text.name())
+            && (text.kind(), bytes.kind()) == (Kind::String, Kind::Bytes)
     };
-    kind.get_field_by_name(&name).filter(|twin| twin.kind() == of)
+    match field.kind() {
+        Kind::Bytes => field.parent_message().fields().find(|text| is_pair(text, field)),
+        Kind::String => field.parent_message().fields().find(|bytes| is_pair(field, bytes)),
+        _ => None,
+    }
 }
 
 /// The value of a field, or an item of its list or map.

@@ -13,7 +13,7 @@ use prost_reflect::{EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 use serde_json::{Map, Value, json};
 
 use crate::doors::json;
-use crate::doors::transcode::{Rule, Transcoder};
+use crate::doors::transcode::{Rule, Transcoder, batch};
 
 pub(crate) fn document(transcoder: &Transcoder) -> String {
     let prose: Prose = tenure_wire::DESCRIPTIONS.lines().filter_map(|line| line.split_once('\t')).collect();
@@ -27,6 +27,7 @@ pub(crate) fn document(transcoder: &Transcoder) -> String {
         services.insert(rule.method.parent_service().full_name().to_owned());
         paths.entry(path).or_default().insert(rule.verb.as_str().to_ascii_lowercase(), operation);
     }
+    paths.entry(batch::PATH.to_owned()).or_default().insert("post".to_owned(), batch_operation());
     let tags: Vec<Value> = services
         .iter()
         .map(|service| {
@@ -81,10 +82,7 @@ fn operation(rule: &Rule, variables: &[&str], id: String, schemas: &mut Schemas<
         "tags": [service.name()],
         "responses": {
             "200": answer(rule, schemas),
-            "default": {
-                "description": "The call failed. `code` and `facts` explain why.",
-                "content": { "application/problem+json": { "schema": reference("Problem") } },
-            },
+            "default": failure(),
         },
     });
     let parameters = parameters(rule, variables, schemas);
@@ -101,6 +99,34 @@ fn operation(rule: &Rule, variables: &[&str], id: String, schemas: &mut Schemas<
         operation["responses"]["304"] = json!({ "description": description });
     }
     with_prose(operation, schemas.prose.get(rule.method.full_name()))
+}
+
+/// A batch is not a method of the protocol.
+fn batch_operation() -> Value {
+    let list = |name: &str, required: &[&str], properties: Value| {
+        let item = json!({ "type": "object", "required": required, "properties": properties });
+        let list = json!({ "type": "array", "minItems": 1, "maxItems": batch::CALLS_MAX, "items": item });
+        json!({ "application/json": { "schema": { "type": "object", "required": [name], "properties": { name: list } } } })
+    };
+    let (text, object) = (json!({ "type": "string" }), json!({ "type": "object" }));
+    let calls = json!({ "method": text, "path": text, "body": object, "idempotency_key": text });
+    let answers = json!({ "status": { "type": "integer" }, "body": object });
+    json!({
+        "operationId": "Batch",
+        "description": "Makes several independent calls at once. Streams and calls that may wait are refused.",
+        "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
+        "responses": {
+            "200": { "description": "An answer for each call, in order.", "content": list("answers", &["status", "body"], answers) },
+            "default": failure(),
+        },
+    })
+}
+
+fn failure() -> Value {
+    json!({
+        "description": "The call failed. `code` and `facts` explain why.",
+        "content": { "application/problem+json": { "schema": reference("Problem") } },
+    })
 }
 
 /// The answer: one message, or a stream with a line or a server-sent event for each message.

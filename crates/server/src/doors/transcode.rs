@@ -36,6 +36,7 @@ use crate::limits::account::{self, Held, Share};
 use crate::limits::apart::{LARGE_BYTES, apart};
 use crate::limits::reading::{self, LARGE};
 
+pub(crate) mod batch;
 mod conditions;
 mod etcd_json;
 mod fields;
@@ -257,6 +258,11 @@ pub(crate) async fn serve(app: &Arc<App>, request: Request<Body>, peer: Peer) ->
     if face == Face::NativeJson && !may_be_json(request.headers()) {
         return wrong_type();
     }
+    if path == batch::PATH {
+        // Boxed, so that the future of a single call stays small.
+        let served = Box::pin(batch::serve(app, request, peer)).await;
+        return served.unwrap_or_else(|status| problem_response(&status, app.health.cluster()));
+    }
     match app.transcoder().find(&verb, &path) {
         Found::Rule(rule, variables) => match run(app, rule, variables, request, peer).await {
             Ok(response) => response,
@@ -310,20 +316,11 @@ async fn run(
 ) -> Result<Response<Body>, Status> {
     let Some(method) = app.router.find(&rule.grpc_path) else { return Err(app.router.unknown(&rule.grpc_path)) };
     let (head, body) = request.into_parts();
-    let deadline = crate::doors::http::deadline(&head.headers)?;
     let wants_events = head
         .headers
         .get(header::ACCEPT)
         .is_some_and(|accept| accept.to_str().is_ok_and(|accept| accept.contains("text/event-stream")));
-    let call = Call {
-        face: rule.face,
-        metadata: head.headers,
-        peer: Some(peer.address),
-        certified: peer.certified,
-        share: peer.share,
-        audited: None,
-        deadline,
-    };
+    let call = call_of(rule.face, head.headers, peer)?;
     if let Method::Stream(method) = method
         && rule.face == Face::EtcdJson
     {
@@ -352,6 +349,12 @@ async fn run(
             None => unary(app, rule, method, call, message).await,
         },
     }
+}
+
+fn call_of(face: Face, metadata: HeaderMap, peer: Peer) -> Result<Call, Status> {
+    let deadline = crate::doors::http::deadline(&metadata)?;
+    let Peer { address, certified, share, .. } = peer;
+    Ok(Call { face, metadata, peer: Some(address), certified, share, audited: None, deadline, gathers: false })
 }
 
 async fn read_body(
@@ -390,9 +393,20 @@ fn request_message(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<Bytes, Status> {
-    if rule.face == Face::EtcdJson {
-        return Ok(etcd_json::whole_message(&rule.method.input(), body)?.encode_to_vec().into());
-    }
+    let message = match rule.face {
+        Face::EtcdJson => etcd_json::whole_message(&rule.method.input(), body)?,
+        _ => native_request(rule, variables, query, headers, body)?,
+    };
+    Ok(message.encode_to_vec().into())
+}
+
+fn native_request(
+    rule: &Rule,
+    variables: &[(String, String)],
+    query: Option<&str>,
+    headers: &HeaderMap,
+    body: &[u8],
+) -> Result<DynamicMessage, Status> {
     let mut message = if rule.has_body {
         fields::no_query(query)?;
         native_message(rule.method.input(), body)?
@@ -407,7 +421,7 @@ fn request_message(
     idempotency_key(&mut message, headers)?;
     last_event_id(&mut message, headers)?;
     conditions::expect(&mut message, headers)?;
-    Ok(message.encode_to_vec().into())
+    Ok(message)
 }
 
 fn is_blank(body: &[u8]) -> bool {
@@ -489,7 +503,7 @@ async fn unary(
     message: Bytes,
 ) -> Result<Response<Body>, Status> {
     let figures = app.calls.get(rule.grpc_path.as_str()).map(|figures| (figures, figures.start()));
-    let headers_in = call.metadata.clone();
+    let conditional = call.metadata.contains_key(header::IF_NONE_MATCH).then(|| call.metadata.clone());
     let bytes = message.len();
     let answer = within(call.deadline, reading::run(method(call, message), bytes)).await;
     if let Some((figures, began)) = figures {
@@ -508,13 +522,12 @@ async fn unary(
     let etag = if rule.face == Face::NativeJson { conditions::etag(rule, &message) } else { None };
     if let Some(etag) = etag
         && rule.verb == Verb::GET
-        && conditions::is_known(etag, &headers_in)
+        && conditional.is_some_and(|headers| conditions::is_known(etag, &headers))
     {
         return Ok(conditions::not_modified(etag));
     }
-    let mut response = Response::new(full(text));
+    let mut response = json_response(text);
     let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     if let Some(etag) = etag {
         headers.insert(header::ETAG, conditions::written(etag));
     }
@@ -522,6 +535,12 @@ async fn unary(
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     Ok(response)
+}
+
+fn json_response(text: impl Into<Bytes>) -> Response<Body> {
+    let mut response = Response::new(full(text));
+    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
+    response
 }
 
 async fn within<T>(
@@ -542,7 +561,7 @@ fn to_json(kind: &MessageDescriptor, message: &[u8]) -> Result<(Vec<u8>, Dynamic
     let failed =
         |error: &dyn std::fmt::Display| Status::internal(format!("the answer cannot be written as JSON: {error}"));
     let message = DynamicMessage::decode(kind.clone(), message).map_err(|error| failed(&error))?;
-    let mut writer = serde_json::Serializer::new(Vec::new());
+    let mut writer = serde_json::Serializer::new(Vec::with_capacity(512));
     let written = match kind.package_name() {
         "tenure.v1" => Json(&message).serialize(&mut writer),
         _ => message.serialize_with_options(&mut writer, &SerializeOptions::new().use_proto_field_name(true)),
@@ -562,9 +581,8 @@ fn error_response(face: Face, status: &Status) -> Response<Body> {
     if face == Face::NativeJson {
         return problem_response(status, 0);
     }
-    let mut response = Response::new(full(etcd_error(status).to_string()));
+    let mut response = json_response(etcd_error(status).to_string());
     *response.status_mut() = status.code.http();
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/json"));
     response
 }
 

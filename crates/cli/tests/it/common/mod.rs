@@ -308,6 +308,13 @@ pub(crate) struct Answer {
     pub(crate) body: String,
 }
 
+/// The value of a metric of the member at `address`.
+pub(crate) fn metric(address: &str, name: &str) -> f64 {
+    let page = http(address, "GET", "/metrics", "", b"").unwrap().body;
+    let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}"));
+    line.trim().parse().unwrap()
+}
+
 /// Sends one HTTP/1.1 request on a new connection. `headers` are whole lines.
 pub(crate) fn http(address: &str, method: &str, path: &str, headers: &str, body: &[u8]) -> std::io::Result<Answer> {
     let mut stream = TcpStream::connect(address)?;

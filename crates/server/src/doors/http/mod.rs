@@ -36,7 +36,7 @@ pub(crate) use self::grpc::deadline;
 use self::route::TowerCall;
 use self::send::Unsent;
 use self::socket::{Socket, Version};
-use crate::call::{Code, Method, Router};
+use crate::call::{Call, Code, Method, Router, UnaryFuture};
 use crate::config::FrontConfig;
 use crate::doors::consul::Consul;
 use crate::doors::pages::Health;
@@ -160,6 +160,14 @@ impl Front {
             shows: Some(self.app.clone()),
             consul: OnceLock::new(),
             is_for_consul: false,
+        }
+    }
+
+    /// Starts a unary call that has no connection.
+    pub(crate) fn unary(&self, path: &str, call: Call, message: bytes::Bytes) -> UnaryFuture {
+        match self.app.router.find(path) {
+            Some(Method::Unary(method)) => method(call, message),
+            _ => Box::pin(std::future::ready(Err(self.app.router.unknown(path)))),
         }
     }
 

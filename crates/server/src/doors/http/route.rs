@@ -105,13 +105,7 @@ pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Pee
             Response::from_parts(head, full(Bytes::from_owner(Kept { data, _held: held })))
         }
         Err(spent) => {
-            let status: Status = match is_read {
-                true => spent.into(),
-                false => Status::new(
-                    Code::Unknown,
-                    format!("the request was carried out, but its answer cannot be sent: {spent}"),
-                ),
-            };
+            let status = Status::unsent(spent, is_read);
             match uri {
                 Some(uri) if crate::doors::transcode::owns(uri.path()) => {
                     crate::doors::transcode::refuse(uri.path(), &status)

@@ -1,5 +1,7 @@
 //! Errors of the native JSON API: problem+json (RFC 9457) with the facts of `tenure.v1.Error`.
 
+use std::borrow::Cow;
+
 use http::header::{self, HeaderValue};
 use http::{Response, StatusCode};
 use prost_reflect::DynamicMessage;
@@ -18,14 +20,7 @@ pub(super) fn problem_response(status: &Status, cluster: u64) -> Response<Body> 
 
 /// Like [`problem_response`], but with a given HTTP status, for example for a wrong verb.
 pub(super) fn problem_response_as(status: &Status, cluster: u64, http: Option<StatusCode>) -> Response<Body> {
-    let made;
-    let error = match &status.problem {
-        Some(error) => error.as_ref(),
-        None => {
-            made = plain_error(status);
-            &made
-        }
-    };
+    let error = &*error_of(status);
     let http = http.unwrap_or_else(|| http_status(&error.code, status.code));
     let mut body = problem(error, http);
     if cluster != 0 {
@@ -43,7 +38,7 @@ pub(super) fn problem_response_as(status: &Status, cluster: u64, http: Option<St
 
 /// Only the body, for errors inside a stream.
 pub(super) fn problem_json(status: &Status) -> Value {
-    let error = status.problem.as_deref().cloned().unwrap_or_else(|| plain_error(status));
+    let error = error_of(status);
     let http = http_status(&error.code, status.code);
     problem(&error, http)
 }
@@ -104,6 +99,10 @@ fn outcome(error: &Error) -> &'static str {
         Ok(Outcome::None) => "none",
         Ok(Outcome::Unknown) | Err(_) => "unknown",
     }
+}
+
+pub(crate) fn error_of(status: &Status) -> Cow<'_, Error> {
+    status.problem.as_deref().map_or_else(|| Cow::Owned(plain_error(status)), Cow::Borrowed)
 }
 
 /// The native error for a status without one, usually from the front.
