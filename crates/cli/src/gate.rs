@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use tenure_client::http::percent_decoded;
-use tenure_client::{Client, Code, Registered};
+use tenure_client::{Client, ClientOptions, Code, Registered};
 use tenure_gate::config::{Pattern, Settings, plain_path};
 use tenure_gate::{ANSWER, Gate, SCOPE_PREFIX, Upstream};
 use tenure_server::{FolderError, Server, StartError};
@@ -23,7 +23,7 @@ use tokio::signal::unix::SignalKind;
 
 use crate::answers::{print_table, span_ms};
 use crate::common::{Common, Done, Failure, duration, exit, quoted};
-use crate::connection::{Identity, again};
+use crate::connection::again;
 use crate::once::{DecisionArg, ResultArgs};
 use crate::serve;
 
@@ -204,10 +204,9 @@ async fn start(
     };
     // The member in this process has no users and no namespaces, and uses plain text.
     let client = match &member {
-        Some(_) => {
-            let mut own = common.clone();
-            own.identity = Identity::default();
-            own.quiet_client(&endpoints.iter().map(|own| format!("http://{own}")).collect::<Vec<_>>())?
+        Some(member) => {
+            let options = ClientOptions::default().timeout(common.command_timeout).in_process(member.in_process());
+            Client::with_options(endpoints.iter().map(|own| format!("http://{own}")), options)?
         }
         None => common.quiet_client(&endpoints)?,
     };

@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::BoxFuture;
 use prost::Name;
 use tenure_wire::tenure::v1;
 use tenure_wire::{Answer as _, Method, Plain};
@@ -28,7 +29,7 @@ use crate::declare::setters;
 use crate::error::{Code, Error, Outcome, Problem, of_read};
 use crate::grpc::{self, Proof};
 use crate::outage::Outage;
-use crate::pipeline::{Answer, Call, Pipeline, Undelivered, wrong_cluster};
+use crate::pipeline::{Answer, Call, InProcess, Pipeline, Undelivered, wrong_cluster};
 use crate::remote::{Remote, TlsOptions};
 use crate::requests::{OPEN_MAX, RequestId, RequestIds, WAITS_SPAN, jitter};
 
@@ -64,6 +65,7 @@ pub struct ClientOptions {
     on_answer: Option<fn(&'static str, Vec<u8>)>,
     on_outage: Option<fn(Option<&str>)>,
     login: LoginOptions,
+    in_process: Option<InProcess>,
 }
 
 impl Default for ClientOptions {
@@ -77,6 +79,7 @@ impl Default for ClientOptions {
             on_answer: None,
             on_outage: None,
             login: LoginOptions::default(),
+            in_process: None,
         }
     }
 }
@@ -124,6 +127,19 @@ setters! { impl ClientOptions;
     /// A token from an earlier login. If a user is set, too, the client logs in when the token
     /// expires.
     fn token(it, token: impl Into<String>) { it.login.token = Some(token.into()) }
+}
+
+impl ClientOptions {
+    /// Sends changes and reads of keys to a member in this process: see `Server::in_process`. Lists
+    /// and watches still use the endpoint, which must be that member.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn in_process(
+        self,
+        member: impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + 'static,
+    ) -> Self {
+        Self { in_process: Some(InProcess(Arc::new(member))), ..self }
+    }
 }
 
 /// A connection to a Tenure service. Clones share it, and it combines the calls of all tasks.
@@ -207,7 +223,12 @@ impl Client {
         let members: Vec<_> = remotes.iter().map(|remote| (remote.clone(), remote.connect_lazy())).collect();
         let credentials = Credentials::new(&options.login, members.clone())?;
         let inner = Inner {
-            pipeline: Pipeline::start(remotes, options.connect_timeout, credentials.clone()),
+            pipeline: Pipeline::start(
+                remotes,
+                options.connect_timeout,
+                credentials.clone(),
+                options.in_process.clone(),
+            ),
             request_ids: RequestIds::new(OPEN_MAX),
             wait_ids: RequestIds::new(WAITS_SPAN),
             members,

@@ -7,6 +7,8 @@
 //!
 //! If a request times out and nothing else arrives, the connection is given up. Once the client has
 //! chosen a cluster, it ignores members of other clusters.
+//!
+//! A member in the same process is called directly instead, on the task of the caller.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicU64, Ordering, fence};
@@ -15,6 +17,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::StreamExt as _;
+use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use prost::Message;
 use tenure_wire::tenure::v1;
@@ -109,11 +112,24 @@ struct Job {
     answer: oneshot::Sender<Result<Answer, Undelivered>>,
 }
 
+/// Calls a member in this process, with the path of a method and the encoded request.
+#[derive(Clone)]
+pub(crate) struct InProcess(pub(crate) Arc<InProcessFn>);
+
+type InProcessFn = dyn Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync;
+
+impl std::fmt::Debug for InProcess {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("InProcess")
+    }
+}
+
 /// The handle of the callers.
 #[derive(Clone, Debug)]
 pub(crate) struct Pipeline {
     commands: mpsc::Sender<Command>,
     known: Arc<Known>,
+    in_process: Option<InProcess>,
 }
 
 /// What the callers know about the connection.
@@ -129,7 +145,12 @@ struct Known {
 
 impl Pipeline {
     /// Starts the task that owns the connection. It ends with the last clone of the handle.
-    pub(crate) fn start(remotes: Vec<Remote>, connect_timeout: Duration, credentials: Credentials) -> Self {
+    pub(crate) fn start(
+        remotes: Vec<Remote>,
+        connect_timeout: Duration,
+        credentials: Credentials,
+        in_process: Option<InProcess>,
+    ) -> Self {
         let (commands, queue) = mpsc::channel(QUEUE_MAX);
         let (parts, spawned) = parts();
         let in_this_task = |remote: Remote| remote.with(|endpoint| endpoint.executor(parts.clone()));
@@ -147,7 +168,7 @@ impl Pipeline {
             credentials,
         };
         tokio::spawn(in_one_task(dispatcher.run(), spawned));
-        Self { commands, known }
+        Self { commands, known, in_process }
     }
 
     pub(crate) fn cluster(&self) -> u64 {
@@ -166,7 +187,7 @@ impl Pipeline {
         // marks the connection, and then checks whether the caller has given up. So at least one of
         // them notices the other.
         fence(Ordering::SeqCst);
-        turn.is_multiple_of(2) && self.turn() == turn
+        self.in_process.is_none() && turn.is_multiple_of(2) && self.turn() == turn
     }
 
     pub(crate) fn issuer(&self) -> String {
@@ -175,6 +196,9 @@ impl Pipeline {
 
     /// Sends a request once, and waits for its outcome.
     pub(crate) async fn send(&self, call: Call) -> Result<Answer, Undelivered> {
+        if let Some(InProcess(member)) = &self.in_process {
+            return Ok(Answer { result: member(call.path, call.body).await, link: 0 });
+        }
         let (answer, outcome) = oneshot::channel();
         self.commands.send(Command::Call(Box::new(Job { call, answer }))).await.map_err(|_| stopped())?;
         outcome.await.unwrap_or_else(|_| Err(Undelivered::Broken("the connection task ended".to_owned())))

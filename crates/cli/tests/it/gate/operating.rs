@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use super::Gate;
 use super::app::{App, answer, charge};
 use super::wire::{LIMIT, Line, ask, request};
-use crate::common::{Server, TENURE, ended, free_address, json, ok, tenure, wait_for};
+use crate::common::{Server, TENURE, ended, free_address, json, metric, ok, tenure, wait_for};
 
 /// A process that ends with the test.
 struct Started(Child);
@@ -44,6 +44,24 @@ fn a_second_gate_starts_beside_the_first() {
         // They share nothing, so the same key runs on both.
         assert_eq!(ask(address, "POST /a", "Idempotency-Key: k\r\n", "").summary(), format!("201 charge {}", n + 1));
     }
+}
+
+#[test]
+fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
+    let app = App::charging();
+    let gate = Gate::before(&app);
+    let figures = || {
+        let names = ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_network_client_grpc_received_bytes_total"];
+        names.map(|name| metric(gate.records(), name))
+    };
+    let before = figures();
+    for n in 1..=40 {
+        assert_eq!(gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"), format!("201 charge {n}"));
+    }
+    let after = figures();
+    let (syncs, bytes) = (after[0] - before[0], after[1] - before[1]);
+    // The member also makes a few commits of its own, and reading the metrics counts as traffic.
+    assert!(syncs < 2.5 * 40.0 && bytes < 2_000.0, "{syncs} syncs, {bytes} bytes");
 }
 
 #[test]
