@@ -953,7 +953,7 @@ pub(crate) fn variable_warnings() -> Vec<String> {
     if own.is_empty() {
         return Vec::new();
     }
-    let with_flag = variables_of(&with_flags(crate::Cli::command()));
+    let with_flag = variables_of(&crate::Cli::command().args(flags()));
     let (mut links, mut unknown, mut warnings) = (Vec::new(), Vec::new(), Vec::new());
     for (variable, value) in &own {
         let name = variable.trim_start_matches(PREFIX);

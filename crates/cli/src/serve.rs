@@ -258,7 +258,7 @@ pub(crate) struct ServeArgs {
 /// Adds the settings of the file to the arguments, unless a flag or a variable sets them. Returns
 /// `None` without a file.
 pub(crate) fn with_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
-    let Some(serve) = matches.subcommand_matches("serve") else { return Ok(None) };
+    let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
     let Some(path) = serve.get_one::<PathBuf>("config") else { return Ok(None) };
     let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;

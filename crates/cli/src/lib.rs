@@ -1,0 +1,644 @@
+//! The program `tenure`: the server, and all commands.
+//!
+//! Related commands share a file, such as `lock` and `elect`. All use `connection.rs` (endpoints
+//! and logins), `common.rs` (messages and exit codes), `answers.rs` (output) and `supervise` (which
+//! runs the commands of `lock`, `once`, `queue work` and others). The flags use the words of
+//! `docs/glossary.md`.
+
+#![cfg_attr(test, allow(clippy::unwrap_used))]
+
+#[macro_use]
+mod common;
+
+mod access;
+mod answers;
+mod call;
+mod certs;
+mod completion;
+mod config;
+mod connection;
+mod consul;
+mod counter;
+mod etcd;
+mod gate;
+mod guard;
+mod kv;
+mod lock;
+mod log;
+mod member;
+mod migrate;
+mod namespace;
+mod once;
+mod queue;
+mod reserve;
+mod serve;
+mod service;
+mod session;
+mod signals;
+mod simulate;
+mod snapshot;
+mod status;
+mod supervise;
+mod tour;
+mod waiting;
+mod watch;
+mod zero;
+mod zookeeper;
+
+use std::ffi::OsString;
+use std::path::PathBuf;
+use std::process::ExitCode;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+
+use answers::OutputArg;
+use common::{Common, Done, Failure};
+
+/// Locks, queues, settings and counters that stay right when machines fail
+#[derive(Parser)]
+#[command(name = "tenure", version, propagate_version = true, max_term_width = 80)]
+struct Cli {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Run a command while holding a lock
+    Lock(lock::LockArgs),
+    /// Run a command once per key, and replay its output afterwards
+    Once(once::OnceArgs),
+    /// Run a command as the only leader
+    Elect(lock::ElectArgs),
+    /// Add jobs, and run a command for each of them
+    #[command(subcommand, after_help = queue::EXAMPLES)]
+    Queue(queue::QueueCommand),
+    /// Add jobs at certain times
+    #[command(subcommand, after_help = "To delete one: tenure call schedules:delete '{\"name\": \"nightly\"}'")]
+    Schedule(queue::ScheduleCommand),
+    /// Hold units of a limited pool, such as seats
+    Reserve(reserve::ReserveArgs),
+    /// Print the value of a key
+    Get(kv::GetArgs),
+    /// Write a key
+    Put(kv::PutArgs),
+    /// Delete a key
+    #[command(aliases = ["delete", "rm"])]
+    Del(kv::DeleteArgs),
+    /// List keys
+    #[command(subcommand)]
+    Kv(kv::KvCommand),
+    /// Print changes as they happen
+    Watch(watch::WatchArgs),
+    /// Publish settings with a history, a schema and a roll-out
+    #[command(subcommand, after_help = config::EXAMPLES)]
+    Config(config::ConfigCommand),
+    /// Add to counters, take numbers from sequences
+    #[command(subcommand, after_help = counter::EXAMPLES)]
+    Counter(counter::CounterCommand),
+    /// Register instances of services, and find them
+    #[command(subcommand, after_help = service::EXAMPLES)]
+    Service(service::ServiceCommand),
+    /// Show and end the sessions of clients
+    #[command(subcommand, after_help = session::EXAMPLES)]
+    Session(session::SessionCommand),
+    /// Change keys, jobs, counters and more in one step
+    Txn(call::TxnArgs),
+    /// Make any call of the HTTP API
+    Call(call::CallArgs),
+    /// Run requests with an idempotency key once, for any HTTP service
+    Gate(Box<gate::GateArgs>),
+    /// Let databases refuse the writes of stale workers
+    #[command(subcommand)]
+    Guard(guard::GuardCommand),
+    /// Start the server in the foreground
+    Serve(Box<serve::ServeArgs>),
+    /// Start the server with the flags of etcd
+    #[command(disable_help_flag = true, disable_version_flag = true)]
+    Etcd {
+        #[arg(trailing_var_arg = true, allow_hyphen_values = true, value_name = "FLAGS")]
+        words: Vec<OsString>,
+    },
+    /// Start the server with the configuration file of ZooKeeper
+    Zookeeper(zookeeper::ZookeeperArgs),
+    /// Serve Consul's API and DNS to the programs of this machine
+    Agent(consul::agent::AgentArgs),
+    /// Show the state of the cluster and of each member
+    Status,
+    /// List, add, replace and remove members
+    #[command(subcommand)]
+    Member(member::MemberCommand),
+    /// Add and list users, and set their passwords
+    User(access::UserArgs),
+    /// Set what the users with a role may do
+    Role(access::RoleArgs),
+    /// Turn access control on and off
+    Access(access::AccessArgs),
+    /// Give teams their own names and limits in one cluster
+    Namespace(namespace::NamespaceArgs),
+    /// Log in for this and all later commands
+    Login(connection::LoginArgs),
+    /// End a login on all servers
+    Logout,
+    /// Store the connection flags of clusters, and choose one
+    #[command(subcommand, after_help = connection::CONTEXT_EXAMPLES)]
+    Context(connection::ContextCommand),
+    /// Create, show and revoke the cluster's own certificates
+    #[command(subcommand)]
+    Certs(certs::CertsCommand),
+    /// Save and check backups
+    #[command(subcommand)]
+    Snapshot(snapshot::SnapshotCommand),
+    /// Show or skip an entry of the log that a member cannot apply
+    #[command(subcommand)]
+    Log(log::LogCommand),
+    /// Create the data folder of a new member from a backup
+    Restore(snapshot::RestoreArgs),
+    /// Move from an etcd, a ZooKeeper or a Consul
+    #[command(subcommand)]
+    Migrate(migrate::MigrateCommand),
+    /// Show what goes wrong without locks and keys, and how they help
+    Tour(Box<tour::TourArgs>),
+    /// Run a simulated cluster with failures
+    Simulate(simulate::SimulateArgs),
+    /// Print the completion script of a shell
+    #[command(after_help = "Examples:
+  source <(tenure completion bash)   in ~/.bashrc; with zsh in ~/.zshrc
+  tenure completion fish | source    in ~/.config/fish/config.fish
+
+It completes commands, flags, and names of locks, queues and so on, which it gets from the \
+server.")]
+    Completion {
+        #[arg(value_enum)]
+        shell: clap_complete::Shell,
+    },
+    /// Show the flags that all commands share
+    #[command(hide = true)]
+    Options,
+    /// Write a man page for each command into a folder
+    #[command(hide = true)]
+    ManPages { folder: PathBuf },
+}
+
+/// Commands without `--output`, because they print no answer of a server.
+const WITHOUT_OUTPUT: &str = "gate, gate list, gate settle, guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
+    login, logout, context use, context put, context delete, \
+    certs ca, certs client, certs server, certs show, certs revoke, certs tls-only, \
+    queue work, config run, service run";
+
+/// The groups of commands in the help. Each command is in one group.
+const GROUPS: [(&str, &[&str]); 7] = [
+    ("Run a command", &["lock", "once", "elect", "queue", "schedule", "reserve"]),
+    ("Protect a service", &["gate", "guard"]),
+    ("Share data", &["get", "put", "del", "kv", "watch", "config", "counter", "service", "session", "txn", "call"]),
+    (
+        "Run the server",
+        &["serve", "etcd", "zookeeper", "agent", "status", "member", "certs", "snapshot", "log", "restore", "migrate"],
+    ),
+    ("Manage access", &["login", "logout", "context", "user", "role", "access", "namespace"]),
+    ("Learn", &["tour", "simulate"]),
+    ("More", &["completion", "help"]),
+];
+
+/// The names that other tools have for our commands.
+const WORDS_OF_OTHERS: [(&str, &str); 19] = [
+    ("backup dump", "`tenure snapshot save FILE` saves a backup"),
+    ("recover", "`tenure restore` creates a data folder from a backup"),
+    ("unlock release", "a lock is released when its command ends; `tenure lock NAME --force-release` takes it away"),
+    ("ls keys scan", "`tenure kv list` lists keys"),
+    ("version", "`tenure --version` prints the version"),
+    ("idem idempotency claim", "`tenure once KEY COMMAND` runs a command once per key"),
+    ("run exec", "`tenure once KEY COMMAND` runs it once; `tenure lock NAME COMMAND` runs it under a lock"),
+    ("set write create", "`tenure put KEY VALUE` writes a key"),
+    ("read cat show", "`tenure get KEY` prints a value"),
+    ("incr increment", "`tenure counter add NAME` adds to a counter"),
+    ("start server daemon", "`tenure serve` starts a server"),
+    ("health endpoint endpoints", "`tenure status` shows the cluster and its members"),
+    ("members cluster node nodes", "`tenure member list` lists the members"),
+    ("lease leases", "`tenure session list` lists sessions and leases"),
+    ("election leader", "`tenure elect NAME COMMAND` runs a command as the leader"),
+    ("enqueue push publish send", "`tenure queue put QUEUE PAYLOAD` adds a job"),
+    ("dequeue pop consume receive work worker", "`tenure queue work QUEUE COMMAND` runs a command for each job"),
+    ("auth acl", "`tenure access enable` turns access control on"),
+    ("cron", "`tenure schedule put` adds jobs at certain times"),
+];
+
+const EXAMPLES: &str = "Examples:
+  tenure serve                          start a server on this machine
+  tenure lock nightly ./report.sh       run it on one machine at a time
+  tenure put greeting hello             write a key, then `tenure get greeting`
+  tenure queue put mails '{\"to\": 42}'   add a job for `tenure queue work`
+
+Run `tenure COMMAND --help` for details.";
+
+/// Runs the command in the arguments of this process.
+pub fn main() -> ExitCode {
+    if let Some(code) = supervise::run_if_keeper() {
+        return code;
+    }
+    let all: Vec<OsString> = std::env::args_os().collect();
+    // etcd's flags are parsed separately, because some have the same names as ours.
+    if let Some(words) = etcd::words(&all) {
+        return etcd::run(words).unwrap_or_else(common::report);
+    }
+    if let Some(done) = zookeeper::run_if_script(&all).or_else(|| consul::stand_in::run_if_named(&all)) {
+        return done.unwrap_or_else(common::report);
+    }
+    completion::answer_shell(command_line);
+    let done = signals::end_as_first_process().and_then(|()| parse()).and_then(|(common, command)| {
+        run(&common, command).or_else(|failure| block_on(async { Err(common::name_sessions(&common, failure).await) }))
+    });
+    done.unwrap_or_else(common::report)
+}
+
+/// Adds `--output` to the commands that print an answer. `path` leads to this one.
+fn with_output(command: clap::Command, path: &str) -> clap::Command {
+    let prints = !command.has_subcommands() || command.is_args_conflicts_with_subcommands_set();
+    let command = command.mut_subcommands(|inner| {
+        let path = format!("{path} {}", inner.get_name());
+        with_output(inner, path.trim_start())
+    });
+    let prints = prints && WITHOUT_OUTPUT.split(", ").all(|other| other != path);
+    if !prints {
+        return command;
+    }
+    // `tenure lock -o` has the meaning of flock(1).
+    let has_short = command.get_arguments().any(|own| own.get_short() == Some('o'));
+    let command = OutputArg::augment_args(command);
+    if has_short { command.mut_arg("output", |output| output.short(None)) } else { command }
+}
+
+/// The command line, with its commands in groups.
+fn command_line() -> clap::Command {
+    let cli = with_shared_flags(Cli::command());
+    let about = |name: &str| match cli.find_subcommand(name).and_then(clap::Command::get_about) {
+        Some(about) => about.to_string(),
+        None => "Print the help of a command".to_owned(),
+    };
+    let group = |(title, names): &(&str, &[&str])| {
+        let lines: String = names.iter().map(|name| format!("  {name:<12}{}\n", about(name))).collect();
+        format!("{title}:\n{lines}\n")
+    };
+    let groups: String = GROUPS.iter().map(group).collect();
+    cli.help_template(format!("{{about}}\n\nUsage: tenure COMMAND\n\n{groups}{EXAMPLES}\n"))
+}
+
+/// Only the commands that the arguments name. Adding the shared flags to all of them would take
+/// longer than most commands run.
+fn command_line_for(all: &[OsString]) -> clap::Command {
+    let cli = Cli::command();
+    let is_named = |command: &&clap::Command| {
+        command.get_all_aliases().chain([command.get_name()]).any(|name| all.iter().any(|word| word == name))
+    };
+    let named = cli.get_subcommands().filter(is_named).cloned();
+    let root = clap::Command::new("tenure").version(env!("CARGO_PKG_VERSION")).propagate_version(true);
+    with_shared_flags(root.subcommand_required(true).subcommands(named))
+}
+
+fn with_shared_flags(cli: clap::Command) -> clap::Command {
+    connection::without_useless_variables(connection::with_flags(with_output(cli, "")))
+}
+
+/// Parses the arguments. If there is a settings file, parses them again with its settings.
+fn parse() -> Result<(Common, Command), Failure> {
+    let all: Vec<OsString> = std::env::args_os().collect();
+    let mut cli = command_line_for(&all);
+    // Help and errors need all commands.
+    let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
+    let common = connection::read(&matches)?;
+    let matches = serve::with_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
+    zero::refuse(&cli, &matches)?;
+    answers::read_output(&matches);
+    let Cli { command } = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
+    // `tenure serve` writes these warnings to its log.
+    if !matches!(command, Command::Serve(_) | Command::Zookeeper(_)) {
+        connection::variable_warnings().iter().for_each(|warning| err!("warning: {warning}"));
+    }
+    Ok((common, command))
+}
+
+/// The help of the command in the arguments. With `-h` it is brief.
+fn help(all: &[OsString]) -> String {
+    let mut command = command_line();
+    command.build();
+    let (mut found, mut path) = (&mut command, "tenure".to_owned());
+    for word in all.iter().skip(1).filter_map(|word| word.to_str()) {
+        if word != "help" && found.find_subcommand(word).is_some() {
+            found = found.find_subcommand_mut(word).expect("it was just found");
+            path = format!("{path} {word}");
+        }
+    }
+    let is_short = all.len() < 2 || all.iter().any(|word| word == "-h");
+    if path == "tenure" && is_short {
+        return overview();
+    }
+    let has_connection = found.get_arguments().any(is_connection);
+    let options = if has_connection { "`tenure options` lists the connection flags." } else { "" };
+    let mut found = found.clone().mut_args(|arg| if is_connection(&arg) { arg.hide(true) } else { arg });
+    if is_short {
+        found = found.after_help(format!("`{path} --help` has examples and details."));
+    } else {
+        let about = found.get_long_about().or_else(|| found.get_about()).cloned().unwrap_or_default();
+        let after = found.get_after_help().map(ToString::to_string).unwrap_or_default();
+        found = found.about(about).after_help(format!("{after}\n\n{options}").trim().to_owned());
+    }
+    found.render_help().to_string().replace(" (see more with '--help')", "")
+}
+
+fn is_connection(arg: &clap::Arg) -> bool {
+    arg.get_help_heading() == Some(connection::HEADING)
+}
+
+/// All commands, grouped by purpose, on one screen.
+fn overview() -> String {
+    let about = Cli::command().get_about().map(ToString::to_string).unwrap_or_default();
+    let group = |(title, names): &(&str, &[&str])| {
+        let names = answers::wrapped(&" ".repeat(21), &names.join(" "));
+        format!("  {title:<19}{}\n", names.trim_start())
+    };
+    let groups: String = GROUPS.iter().map(group).collect();
+    format!("{about}\n\nUsage: tenure COMMAND\n\n{groups}\n{EXAMPLES}\n`tenure --help` describes all commands.")
+}
+
+/// Sets the usage of each command to the one in its help. Otherwise, the usage in an error depends
+/// on the variables that are set.
+fn with_usages(command: clap::Command) -> clap::Command {
+    let mut command = command.mut_subcommands(with_usages);
+    if command.has_subcommands() {
+        return command;
+    }
+    let usage = command.render_usage().to_string();
+    let usage = usage.trim_start_matches("Usage:").trim_start().to_owned();
+    command.override_usage(usage)
+}
+
+/// Suggests the command that was probably meant. clap does not see that `gte` has the letters of
+/// `get`.
+fn suggest(error: &mut clap::Error, all: &[OsString]) -> Option<String> {
+    if let Some(ContextValue::String(wrong)) = error.get(ContextKind::InvalidArg)
+        && error.kind() == ErrorKind::UnknownArgument
+        && !wrong.starts_with('-')
+    {
+        return Some(format!("put quotes around a text with spaces: \"... {wrong}\""));
+    }
+    let Some(ContextValue::String(wrong)) = error.get(ContextKind::InvalidSubcommand) else { return None };
+    let known = WORDS_OF_OTHERS.iter().find(|(words, _)| words.split(' ').any(|word| word == wrong));
+    if let Some((_, meant)) = known {
+        error.remove(ContextKind::SuggestedSubcommand);
+        return Some((*meant).to_owned());
+    }
+    let cli = command_line();
+    if cli.find_subcommand(wrong).is_some() {
+        return Some(format!("`tenure {wrong}` is a command of its own"));
+    }
+    let mut command = &cli;
+    for word in all.iter().skip(1).take_while(|word| word.to_str() != Some(wrong.as_str())) {
+        command = command.find_subcommand(word).unwrap_or(command);
+    }
+    let letters = |word: &str| {
+        let mut letters: Vec<char> = word.chars().collect();
+        letters.sort_unstable();
+        letters
+    };
+    let mut names = command.get_subcommands().map(clap::Command::get_name);
+    let meant = names.find(|name| letters(name) == letters(wrong)).map(str::to_owned);
+    if let Some(meant) = meant {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant]));
+    }
+    None
+}
+
+fn matches(all: &[OsString]) -> clap::ArgMatches {
+    command_line().try_get_matches_from(all).unwrap_or_else(|mut e| {
+        // Without arguments, show the help.
+        if all.len() < 2 || e.kind() == ErrorKind::DisplayHelp {
+            out!("{}", help(all).trim_end());
+            std::process::exit(0);
+        }
+        if e.kind() == ErrorKind::MissingSubcommand {
+            err!("{}", help(all).trim_end());
+            std::process::exit(common::exit::USAGE.into());
+        }
+        if e.use_stderr() {
+            let mut cli = command_line();
+            cli.build();
+            e = with_usages(cli).try_get_matches_from(all).err().unwrap_or(e);
+            if let Some(hint) = suggest(&mut e, all) {
+                let text = e.render().to_string();
+                err!("{}", text.split("\n\n").next().unwrap_or_default().trim_end());
+                err!("hint: {hint}");
+                std::process::exit(common::exit::USAGE.into());
+            }
+        }
+        // The exit code for invalid arguments is always 64. Help and version are not errors.
+        let code = if e.use_stderr() { common::exit::USAGE } else { 0 };
+        let _ = e.print();
+        std::process::exit(code.into())
+    })
+}
+
+fn run(common: &Common, command: Command) -> Done {
+    match command {
+        Command::Lock(args) => block_on(lock::run(common, args)),
+        Command::Once(args) => block_on(once::run(common, args)),
+        Command::Elect(args) => block_on(lock::elect(common, args)),
+        Command::Call(args) => block_on(call::run(common, args)),
+        Command::Queue(args) => block_on(queue::run(common, args)),
+        Command::Schedule(args) => block_on(queue::schedule(common, args)),
+        Command::Reserve(args) => block_on(reserve::run(common, args)),
+        Command::Get(args) => block_on(kv::get(common, args)),
+        Command::Put(args) => block_on(kv::put(common, args)),
+        Command::Del(args) => block_on(kv::delete(common, args)),
+        Command::Kv(args) => block_on(kv::run(common, args)),
+        Command::Watch(args) => block_on(watch::run(common, args)),
+        Command::Config(args) => block_on(config::run(common, args)),
+        Command::Counter(args) => block_on(counter::run(common, args)),
+        Command::Service(args) => block_on(service::run(common, args)),
+        Command::Session(args) => block_on(session::run(common, args)),
+        Command::Txn(args) => block_on(call::transact(common, args)),
+        Command::Gate(args) => gate::run(common, *args),
+        Command::Guard(args) => guard::run(args),
+        Command::Serve(args) => serve::run(*args),
+        Command::Etcd { words } => etcd::run(&words),
+        Command::Zookeeper(args) => zookeeper::run(args),
+        Command::Agent(args) => block_on(consul::agent::run(common, args)),
+        Command::Status => block_on(status::run(common)),
+        Command::Member(args) => block_on(member::run(common, args)),
+        Command::User(args) => block_on(access::user(common, args)),
+        Command::Role(args) => block_on(access::role(common, args)),
+        Command::Access(args) => block_on(access::access(common, args)),
+        Command::Namespace(args) => block_on(namespace::run(common, args)),
+        Command::Login(args) => block_on(connection::log_in(common, args)),
+        Command::Logout => block_on(connection::log_out(common)),
+        Command::Context(args) => connection::run(common, args),
+        Command::Certs(args) => certs::run(args),
+        Command::Snapshot(args) => block_on(snapshot::run(common, args)),
+        Command::Log(args) => log::run(args),
+        Command::Restore(args) => snapshot::restore(args),
+        Command::Migrate(args) => block_on(migrate::run(common, args)),
+        Command::Tour(args) => block_on(tour::run(*args)),
+        Command::Simulate(args) => simulate::run(args),
+        Command::Completion { shell } => completion::print_script(shell),
+        Command::Options => {
+            let about = "These flags can be passed to every command that calls a server:";
+            let page = clap::Command::new("options").about(about).args(connection::flags()).disable_help_flag(true);
+            let text = page.max_term_width(80).help_template("{about}\n\n{options}").render_help().to_string();
+            out!("{}", text.trim_end());
+            Ok(ExitCode::SUCCESS)
+        }
+        Command::ManPages { folder } => completion::write_man_pages(command_line().after_help(EXAMPLES), &folder),
+    }
+}
+
+fn block_on(work: impl Future<Output = Done>) -> Done {
+    tokio::runtime::Builder::new_multi_thread().enable_all().build()?.block_on(work)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_command_line_is_consistent() {
+        command_line().debug_assert();
+    }
+
+    #[test]
+    fn only_the_named_command_is_prepared() {
+        for line in ["tenure --endpoints a:1 rm -o json k", "tenure queue put -n team mails lock", "tenure serve"] {
+            let all: Vec<OsString> = line.split(' ').map(OsString::from).collect();
+            let short = command_line_for(&all);
+            assert!(short.get_subcommands().count() <= 3, "{line}");
+            let (short, whole) = (short.try_get_matches_from(&all), command_line().try_get_matches_from(&all));
+            assert_eq!(short.unwrap(), whole.unwrap(), "{line}");
+        }
+    }
+
+    #[test]
+    fn each_command_has_a_description_of_its_own() {
+        let cli = command_line();
+        let mut seen = std::collections::BTreeMap::new();
+        for command in cli.get_subcommands() {
+            let about = command.get_about().map(ToString::to_string).unwrap_or_default();
+            let other = seen.insert(about.clone(), command.get_name());
+            assert!(!about.is_empty() && other.is_none(), "{} and {other:?}: {about}", command.get_name());
+        }
+    }
+
+    #[test]
+    fn every_command_stands_in_one_group() {
+        let mut grouped: Vec<&str> = GROUPS.iter().flat_map(|(_, names)| names.iter().copied()).collect();
+        grouped.sort_unstable();
+        let cli = Cli::command();
+        let shown = cli.get_subcommands().filter(|command| !command.is_hide_set());
+        let mut all: Vec<&str> = shown.map(clap::Command::get_name).chain(["help"]).collect();
+        all.sort_unstable();
+        assert_eq!(grouped, all);
+    }
+
+    /// Calls `check` with each command and its full name.
+    fn for_each_command(check: &mut dyn FnMut(&str, &mut clap::Command)) {
+        fn go(path: &str, command: &mut clap::Command, check: &mut dyn FnMut(&str, &mut clap::Command)) {
+            check(path, command);
+            for inner in command.get_subcommands_mut() {
+                go(&format!("{path} {}", inner.get_name()), inner, check);
+            }
+        }
+        let mut cli = command_line();
+        cli.build();
+        go("tenure", &mut cli, check);
+    }
+
+    /// A command that only fills in a request is not needed: `tenure call` makes it.
+    #[test]
+    fn there_are_at_most_112_commands() {
+        fn count(command: &clap::Command) -> usize {
+            command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(|inner| 1 + count(inner)).sum()
+        }
+        let count = count(&Cli::command());
+        assert!(count <= 112, "{count}");
+    }
+
+    #[test]
+    fn help_fits_a_terminal_of_80_columns() {
+        for_each_command(&mut |path, command| {
+            for help in [command.render_help(), command.render_long_help()] {
+                let help = help.to_string();
+                let long: Vec<&str> = help.lines().filter(|line| line.chars().count() > 80).collect();
+                assert!(long.is_empty(), "{path}: {long:#?}");
+            }
+        });
+    }
+
+    #[test]
+    fn usage_has_the_arguments_in_the_order_in_which_they_are_taken() {
+        for_each_command(&mut |path, command| {
+            let usage = command.render_usage().to_string();
+            let names = command.get_positionals().filter(|arg| !arg.is_hide_set());
+            let names = names.map(|arg| arg.get_value_names().map_or("", |names| names[0].as_str()));
+            let places: Vec<usize> = names.filter_map(|name| usage.find(name)).collect();
+            assert!(places.is_sorted(), "{path}: {usage}");
+        });
+    }
+
+    #[test]
+    fn zero_and_an_empty_text_are_refused_or_mean_what_they_say() {
+        let check = |line: &str| {
+            let words = line.split(' ').map(|word| if word == "''" { "" } else { word });
+            let matches = command_line().try_get_matches_from(words).unwrap_or_else(|error| panic!("{line}: {error}"));
+            zero::refuse(&command_line(), &matches).map_err(|failure| failure.message)
+        };
+        for (line, why) in [
+            ("tenure queue put q x --ttl 0", "--ttl must be greater than 0"),
+            ("tenure queue put q x --ttl 0ms", "--ttl must be greater than 0"),
+            ("tenure queue put q x --key ''", "--key is empty"),
+            ("tenure queue put '' x", "QUEUE is empty"),
+            ("tenure queue work q --timeout 0 true", "--timeout must be greater than 0"),
+            ("tenure queue redrive q --group ''", "--group is empty"),
+            ("tenure reserve p 0", "QUANTITY must be greater than 0"),
+            ("tenure session delete 7 --token 0", "--token must be greater than 0"),
+            ("tenure role grant r read keys --prefix ''", "--prefix is empty"),
+            ("tenure once '' true", "KEY is empty"),
+            ("tenure get a --limit 0", "--limit must be greater than 0"),
+            ("tenure --command-timeout 0 get a", "--command-timeout must be greater than 0"),
+            ("tenure get a --command-timeout 0", "--command-timeout must be greater than 0"),
+            ("tenure serve --max-txn-ops 0", "--max-txn-ops must be greater than 0"),
+        ] {
+            assert_eq!(check(line), Err(why.to_owned()), "{line}");
+        }
+        for line in [
+            "tenure lock l --wait 0 true",
+            "tenure put a ''",
+            "tenure put a 0 --if-version 0",
+            "tenure get '' --prefix",
+            "tenure kv list ''",
+            "tenure counter add c 0",
+            "tenure queue configure q --jobs-max 0 --retention 0",
+            "tenure service run s --grpc -- true",
+            "tenure reserve create p 0",
+            "tenure once k --wait 0 true",
+            "tenure --namespace= get a",
+            "tenure lock l sh -c ''",
+        ] {
+            assert_eq!(check(line), Ok(()), "{line}");
+        }
+    }
+
+    #[test]
+    fn every_answer_is_tried_in_every_format() {
+        let script = include_str!("../tests/it/formats.txt");
+        // These need another member, a file or users, or never end.
+        let elsewhere =
+            ["member", "snapshot", "restore", "migrate", "service watch", "access enable", "access disable"];
+        let mut open = vec![(String::new(), command_line())];
+        while let Some((path, command)) = open.pop() {
+            for inner in command.get_subcommands() {
+                open.push((format!("{path} {}", inner.get_name()).trim().to_owned(), inner.clone()));
+            }
+            let prints = command.get_arguments().any(|arg| arg.get_id() == "output");
+            let is_tried = script.lines().any(|line| line.starts_with(&path));
+            assert!(!prints || is_tried || elsewhere.iter().any(|other| path.starts_with(other)), "{path}");
+        }
+    }
+}
