@@ -73,6 +73,8 @@ pub use tables::schema::{
     is_busy, kind_of,
 };
 pub use tables::sessions::{SessionInfo, SessionThing, ThingKind};
+#[cfg(debug_assertions)]
+pub use tables::steps::steps_taken;
 pub use tables::waits::OnDeadlock;
 pub use tallies::{BEGIN_OUTCOMES, FENCED_KINDS, Tallies, WAIT_BOUNDS_MS, WaitTally};
 /// The messages of the native API.

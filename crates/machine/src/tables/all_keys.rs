@@ -4,22 +4,22 @@
 //! A compaction applies to every namespace, a cut to one. Both come from the log, so members agree
 //! on what can be read. A span of keys never leaves the namespace of its first key.
 
+use crate::tables::steps::{Map, Set};
 use crate::entry::record::Record;
 use crate::entry::reply::Change;
 use crate::tables::keys::{Keys, SnapshotMark};
 use crate::tables::memory::KeysMemory;
 use crate::types::*;
-use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Default)]
 pub(crate) struct AllKeys {
-    by_namespace: BTreeMap<NamespaceId, Keys>,
+    by_namespace: Map<NamespaceId, Keys>,
     /// Stands for every namespace that has neither keys nor history.
     empty: Keys,
     /// The newest revision that changed keys, and the namespaces where it did, for a rollback.
     newest: (Revision, Vec<NamespaceId>),
     /// Namespaces where compaction has not freed everything yet.
-    giving_back: BTreeSet<NamespaceId>,
+    giving_back: Set<NamespaceId>,
     /// The newest revision of any cut or compaction.
     newest_cut: Revision,
     sum: KeysMemory,
@@ -112,7 +112,7 @@ impl AllKeys {
     pub(crate) fn compact(&mut self, to: Revision) {
         self.empty.compact(to);
         self.newest_cut = self.newest_cut.max(to);
-        for (namespace, keys) in &mut self.by_namespace {
+        for (namespace, keys) in self.by_namespace.iter_mut() {
             keys.compact(to);
             if keys.gives_back() {
                 self.giving_back.insert(*namespace);

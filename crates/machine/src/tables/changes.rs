@@ -3,6 +3,7 @@
 //! This is a queue in chunks. Adding a change never moves the others, so a long history causes no
 //! stall, and a position is found without a search.
 
+use crate::tables::steps;
 use crate::entry::record::Record;
 use std::collections::VecDeque;
 
@@ -52,7 +53,7 @@ impl Log {
     pub(crate) fn iter(&self, from: usize) -> impl Iterator<Item = &Record> {
         let first = (self.taken + from) / CHUNK;
         let skipped = if first == 0 { from } else { (self.taken + from) % CHUNK };
-        self.chunks.range(first.min(self.chunks.len())..).flatten().skip(skipped)
+        self.chunks.range(first.min(self.chunks.len())..).flatten().skip(skipped).inspect(|_| steps::count(1))
     }
 
     pub(crate) fn push(&mut self, record: Record) {
@@ -67,6 +68,7 @@ impl Log {
     }
 
     pub(crate) fn pop_first(&mut self) -> Option<Record> {
+        steps::count(1);
         let chunk = self.chunks.front_mut()?;
         let record = chunk.pop_front()?;
         self.taken += 1;

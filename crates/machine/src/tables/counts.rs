@@ -1,9 +1,9 @@
 //! Counts of things by a key, and sums by namespace. The indexes of all tables use them.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
 use std::ops::RangeFrom;
 
+use crate::tables::steps::{Map};
 use crate::types::NamespaceId;
 
 /// Takes from a count what was added to it before. A count that wrapped around would be part of the
@@ -15,11 +15,11 @@ pub(crate) fn take_from(count: &mut u64, less: u64) {
 
 /// A count for each key. A key without things takes no memory.
 #[derive(Debug)]
-pub(crate) struct CountBy<K>(BTreeMap<K, u64>);
+pub(crate) struct CountBy<K>(Map<K, u64>);
 
 impl<K> Default for CountBy<K> {
     fn default() -> Self {
-        Self(BTreeMap::new())
+        Self(Map::default())
     }
 }
 

@@ -1,8 +1,8 @@
 //! The indexes of kinds that need more than keys, deadlines and sessions. They are derived from the
 //! table of objects, which reports every change and also its undoing.
 
-use std::collections::{BTreeMap, BTreeSet};
 
+use crate::tables::steps::{Map, Set};
 use crate::entry::consul::{CatalogCheck, NodeSession};
 use crate::entry::tree::Node;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
@@ -68,12 +68,12 @@ impl Indexes {
 pub(crate) struct CatalogIndex {
     pub(crate) checks: u64,
     /// By the name of the node, in lower case.
-    pub(crate) sessions: BTreeMap<Box<str>, NodeSessions>,
+    pub(crate) sessions: Map<Box<str>, NodeSessions>,
 }
 
 #[derive(Default)]
 pub(crate) struct NodeSessions {
-    pub(crate) ids: BTreeSet<SessionId>,
+    pub(crate) ids: Set<SessionId>,
     /// How many of them have no TTL.
     pub(crate) endless: u64,
 }
@@ -100,7 +100,7 @@ impl CatalogIndex {
 /// All events of locks: in each namespace roughly in the order of the newest events.
 #[derive(Default)]
 pub(crate) struct LockEventIndex {
-    by_age: BTreeSet<(NamespaceId, LogTime, ObjectKey)>,
+    by_age: Set<(NamespaceId, LogTime, ObjectKey)>,
     bytes: ByNamespace,
 }
 
@@ -139,12 +139,12 @@ pub(crate) type HealthCounts = [u64; 5];
 #[derive(Default)]
 pub(crate) struct InstanceIndex {
     /// By the key of the service.
-    services: BTreeMap<ObjectKey, ServiceInstances>,
+    services: Map<ObjectKey, ServiceInstances>,
     /// Services of the default namespace whose names have capitals, by their names in lower case.
     /// DNS ignores case.
-    pub(crate) mixed_case: BTreeMap<Box<[u8]>, BTreeSet<ObjectKey>>,
+    pub(crate) mixed_case: Map<Box<[u8]>, Set<ObjectKey>>,
     /// Instances that a member probes.
-    pub(crate) probed: BTreeSet<ObjectKey>,
+    pub(crate) probed: Set<ObjectKey>,
     /// Rises when one of them changes, for the task that runs the probes here. Not part of the
     /// state.
     pub(crate) probes_version: u64,
@@ -207,9 +207,9 @@ impl InstanceIndex {
 #[derive(Default)]
 pub(crate) struct ScheduleIndex {
     /// By the time when they are due.
-    pub(crate) due: BTreeSet<(u64, ObjectKey)>,
+    pub(crate) due: Set<(u64, ObjectKey)>,
     /// By their last ticks.
-    pub(crate) last: BTreeSet<(u64, ObjectKey)>,
+    pub(crate) last: Set<(u64, ObjectKey)>,
 }
 
 impl ScheduleIndex {

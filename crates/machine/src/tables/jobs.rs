@@ -7,11 +7,12 @@
 //! The table of objects reports every change of jobs and queues, and also its undoing. The result
 //! does not depend on the order in which they are loaded.
 
+use crate::tables::steps::{Map, Set};
 use crate::entry::command::JobId;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
 use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY};
 use crate::types::{LogTime, NamespaceId};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 /// `None` stands for all jobs without a tenant. They are one tenant together, without a cap.
@@ -20,22 +21,22 @@ pub(crate) type Tenant = Option<Arc<str>>;
 #[derive(Default)]
 pub(crate) struct JobIndex {
     /// By the number of the queue.
-    queues: BTreeMap<u64, QueueJobs>,
+    queues: Map<u64, QueueJobs>,
     /// The queues by number.
-    names: BTreeMap<u64, ObjectKey>,
+    names: Map<u64, ObjectKey>,
     /// Keys that may keep out other jobs.
-    unique: BTreeSet<(u64, Arc<str>, JobId)>,
+    unique: Set<(u64, Arc<str>, JobId)>,
     /// The number of jobs in all queues, by the position of their state in `JOB_STATES`.
     counts: [u64; 8],
     /// Unfinished jobs, by namespace.
     open: ByNamespace,
     /// The first job of each rank of each tenant in all queues, with the number of its queue.
-    heads: BTreeSet<(JobId, u64)>,
+    heads: Set<(JobId, u64)>,
     /// The size of the orders of tenants and groups in all queues.
     pub(crate) bytes: ByNamespace,
     /// Queues without jobs and with default settings. They can be removed, because the next job
     /// creates them again.
-    idle: BTreeSet<(NamespaceId, u64)>,
+    idle: Set<(NamespaceId, u64)>,
 }
 
 /// The size of an order of a tenant or a group.
@@ -49,20 +50,20 @@ pub(crate) struct QueueJobs {
     /// How many done jobs may be trimmed.
     done_free: u64,
     /// The first job of each rank of each tenant, in the order of delivery.
-    heads: BTreeSet<Head>,
+    heads: Set<Head>,
     /// The same for tenants that have reached their cap.
-    capped: BTreeSet<Head>,
-    ready: BTreeMap<(u8, Tenant), BTreeSet<(u64, JobId)>>,
+    capped: Set<Head>,
+    ready: Map<(u8, Tenant), Set<(u64, JobId)>>,
     /// The number of deliveries in progress for each tenant.
     leased: CountBy<Arc<str>>,
     cap: u64,
     /// Whether the queue has default settings.
     is_plain: bool,
     /// Jobs that are not ready, by the position of their state.
-    others: BTreeSet<(u8, JobId)>,
+    others: Set<(u8, JobId)>,
     /// Done jobs by the time when they ended. A job may have taken longer than thousands after it.
-    ended: BTreeSet<(u8, LogTime, JobId)>,
-    groups: BTreeMap<Arc<str>, Group>,
+    ended: Set<(u8, LogTime, JobId)>,
+    groups: Map<Arc<str>, Group>,
 }
 
 type Head = (u8, u64, JobId, Tenant);
@@ -77,7 +78,7 @@ const DONE_KEPT: u8 = 8;
 #[derive(Default)]
 pub(crate) struct Group {
     /// Jobs to be delivered, in their order.
-    line: BTreeSet<(JobId, JobId)>,
+    line: Set<(JobId, JobId)>,
     pub(crate) leased: u64,
     pub(crate) dead: u64,
 }
@@ -344,7 +345,7 @@ impl QueueJobs {
         names.into_iter().take(max).map(|name| (name.clone(), ready(name), leased(name))).collect()
     }
 
-    fn take(&mut self, id: JobId, old: &Job, new: Option<&Job>, all: &mut BTreeSet<(JobId, u64)>) {
+    fn take(&mut self, id: JobId, old: &Job, new: Option<&Job>, all: &mut Set<(JobId, u64)>) {
         take_from(&mut self.counts[old.state.place()], 1);
         take_from(&mut self.done_free, u64::from(slot(old) == Slot::Other(DONE_FREE)));
         if let Some(place) = ended(id, old) {
@@ -375,7 +376,7 @@ impl QueueJobs {
         }
     }
 
-    fn put(&mut self, id: JobId, new: &Job, old: Option<&Job>, all: &mut BTreeSet<(JobId, u64)>) {
+    fn put(&mut self, id: JobId, new: &Job, old: Option<&Job>, all: &mut Set<(JobId, u64)>) {
         self.counts[new.state.place()] += 1;
         self.done_free += u64::from(slot(new) == Slot::Other(DONE_FREE));
         self.ended.extend(ended(id, new));
@@ -400,7 +401,7 @@ impl QueueJobs {
         }
     }
 
-    fn put_ready(&mut self, id: JobId, job: &Job, turn: u64, all: &mut BTreeSet<(JobId, u64)>) {
+    fn put_ready(&mut self, id: JobId, job: &Job, turn: u64, all: &mut Set<(JobId, u64)>) {
         let tenant = job.tenant().cloned();
         let line = self.ready.entry((job.rank, tenant.clone())).or_default();
         let before = line.first().copied();
@@ -410,7 +411,7 @@ impl QueueJobs {
         self.move_head(job.rank, tenant, before, after);
     }
 
-    fn take_ready(&mut self, id: JobId, job: &Job, turn: u64, all: &mut BTreeSet<(JobId, u64)>) {
+    fn take_ready(&mut self, id: JobId, job: &Job, turn: u64, all: &mut Set<(JobId, u64)>) {
         let key = (job.rank, job.tenant().cloned());
         let line = self.ready.get_mut(&key).expect("every ready job is in a line");
         let before = line.first().copied();
@@ -474,8 +475,8 @@ impl QueueJobs {
             return;
         }
         self.cap = cap;
-        let heads = std::mem::take(&mut self.heads).into_iter().chain(std::mem::take(&mut self.capped));
-        for head in heads.collect::<Vec<_>>() {
+        let (heads, capped) = (std::mem::take(&mut self.heads), std::mem::take(&mut self.capped));
+        for head in heads.iter().chain(&capped).cloned() {
             let heads = if self.is_capped(head.3.as_ref()) { &mut self.capped } else { &mut self.heads };
             heads.insert(head);
         }
@@ -484,7 +485,7 @@ impl QueueJobs {
 
 /// Updates the first jobs of all queues.
 fn move_in_all(
-    all: &mut BTreeSet<(JobId, u64)>,
+    all: &mut Set<(JobId, u64)>,
     queue: u64,
     before: Option<(u64, JobId)>,
     after: Option<(u64, JobId)>,
@@ -497,7 +498,7 @@ fn move_in_all(
     }
 }
 
-fn first_head(heads: &BTreeSet<Head>, rank: u8) -> Option<u64> {
+fn first_head(heads: &Set<Head>, rank: u8) -> Option<u64> {
     let zero = JobId { revision: 0, index: 0 };
     let (found, turn, ..) = heads.range((rank, 0, zero, None)..).next()?;
     (*found == rank).then_some(*turn)

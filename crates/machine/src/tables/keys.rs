@@ -330,6 +330,9 @@ impl Keys {
             for slice in self.current.slices(from, to) {
                 let rest = max - records.len();
                 records.extend_from_slice(&slice[..slice.len().min(rest)]);
+                if records.len() == max {
+                    break;
+                }
             }
             return (records, count as u64);
         }

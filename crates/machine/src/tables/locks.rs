@@ -8,10 +8,10 @@
 //! is small. All others are [`Lock::Wide`]. Its holds are changed one by one, so each reader costs
 //! the same, even if there are thousands. The rules are in `rules/locks`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
+use crate::tables::steps::{Map, Set};
 use crate::entry::codec::Write as _;
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::Coded;
@@ -168,20 +168,20 @@ pub(crate) struct Plain {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Wide {
     pub(crate) shape: Shape,
-    pub(crate) holds: BTreeMap<HoldKey, LockHold>,
+    pub(crate) holds: Map<HoldKey, LockHold>,
     // Derived from `holds`, so that one of thousands can be changed without looking at the others:
     /// The free slots below the highest one in use.
-    free: BTreeSet<u32>,
+    free: Set<u32>,
     /// This slot and all higher ones are free.
     fresh: u32,
     /// The number of slots in use.
     taken: u64,
-    pub(crate) live: BTreeSet<HoldKey>,
+    pub(crate) live: Set<HoldKey>,
     /// By the digests of the owners.
-    owners: BTreeSet<(u64, HoldKey)>,
-    sessions: BTreeSet<(SessionId, HoldKey)>,
+    owners: Set<(u64, HoldKey)>,
+    sessions: Set<(SessionId, HoldKey)>,
     /// When delays change or end.
-    ends: BTreeSet<(LogTime, HoldKey)>,
+    ends: Set<(LogTime, HoldKey)>,
 }
 
 coded_struct! {
@@ -554,7 +554,7 @@ struct Index {
     /// rule out a deadlock.
     owners: CountBy<(u64, ObjectKey)>,
     /// When delays change or end.
-    deadlines: BTreeSet<(LogTime, ObjectKey, HoldKey)>,
+    deadlines: Set<(LogTime, ObjectKey, HoldKey)>,
     /// How many holds have a priority below the normal one.
     low: u64,
     bytes: ByNamespace,
@@ -749,7 +749,7 @@ pub(crate) fn write(b: &mut Vec<u8>, key: &ObjectKey, lock: &Lock) {
             write_key(b, key);
             wide.shape.write(b);
             b.varint(wide.holds.len() as u64);
-            for ((_, _, nth), hold) in &wide.holds {
+            for ((_, _, nth), hold) in wide.holds.iter() {
                 b.varint(u64::from(*nth));
                 hold.write(b);
             }

@@ -20,4 +20,5 @@ pub(crate) mod rights;
 pub(crate) mod schema;
 pub(crate) mod sessions;
 pub(crate) mod snapmap;
+pub(crate) mod steps;
 pub(crate) mod waits;

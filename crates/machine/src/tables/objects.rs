@@ -4,6 +4,7 @@
 //! All indexes are derived from the table. `set` returns the old object, so that a refused
 //! transaction can put it back.
 
+use crate::tables::steps::{Set};
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::{Coded, decode_all, encoded};
 use crate::entry::record::{Meta, Record};
@@ -12,7 +13,6 @@ use crate::tables::indexes::Indexes;
 use crate::tables::schema::{DropRank, LockEvent, LockEvents, Object, ObjectKey, Stored, is_signal};
 use crate::tables::snapmap::SnapMap;
 use crate::types::*;
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
@@ -45,12 +45,12 @@ pub(crate) fn record(key: &ObjectKey, object: Option<&Object>, at: Revision, ind
 #[derive(Default)]
 pub(crate) struct Objects {
     pub(crate) table: SnapMap<ObjectKey, Object>,
-    deadlines: BTreeSet<(LogTime, ObjectKey)>,
-    ages: BTreeSet<(Age, ObjectKey)>,
-    times: BTreeSet<(WallTime, ObjectKey)>,
-    by_session: BTreeSet<(SessionId, ObjectKey)>,
+    deadlines: Set<(LogTime, ObjectKey)>,
+    ages: Set<(Age, ObjectKey)>,
+    times: Set<(WallTime, ObjectKey)>,
+    by_session: Set<(SessionId, ObjectKey)>,
     session_counts: CountBy<SessionId>,
-    droppable: BTreeSet<((NamespaceId, DropRank, LogTime), ObjectKey)>,
+    droppable: Set<((NamespaceId, DropRank, LogTime), ObjectKey)>,
     pub(crate) indexes: Indexes,
     pub(crate) bytes: ByNamespace,
 }
@@ -160,7 +160,7 @@ impl Objects {
 
     /// The first object whose time has come.
     pub(crate) fn first_due(&self, now: LogTime, age: Age, wall: WallTime) -> Option<ObjectKey> {
-        fn first<T: Copy + Ord>(times: &BTreeSet<(T, ObjectKey)>, now: T) -> Option<ObjectKey> {
+        fn first<T: Copy + Ord>(times: &Set<(T, ObjectKey)>, now: T) -> Option<ObjectKey> {
             times.first().filter(|(at, _)| *at <= now).map(|(_, key)| key.clone())
         }
         first(&self.deadlines, now).or_else(|| first(&self.ages, age)).or_else(|| first(&self.times, wall))
@@ -198,7 +198,7 @@ impl Objects {
 }
 
 /// Removes an object from an index where its position has changed.
-fn forget<T: Ord>(times: &mut BTreeSet<(T, ObjectKey)>, key: &ObjectKey, old: Option<T>, new: Option<T>) {
+fn forget<T: Ord>(times: &mut Set<(T, ObjectKey)>, key: &ObjectKey, old: Option<T>, new: Option<T>) {
     if let Some(old) = old.filter(|old| new.as_ref() != Some(old)) {
         assert!(times.remove(&(old, key.clone())), "{key:?} was not in an index");
     }

@@ -8,6 +8,8 @@
 //! bytes for a slot of 16, where this list takes 16 (in random order 25 and 22). It cannot count
 //! without walking, and takes a fifth longer to find one of a million keys.
 
+use crate::tables::steps;
+
 /// The largest number of items in a chunk. A move of 16-byte slots is then at most 2 KiB, and a
 /// million keys have about ten thousand chunks.
 const CHUNK: usize = 128;
@@ -68,6 +70,7 @@ impl<T> Ordered<T> {
     }
 
     pub(crate) fn next(&self, position: ItemPosition) -> ItemPosition {
+        steps::count(1);
         match self.chunks.get(position.chunk) {
             Some(c) if position.slot + 1 < c.len() => ItemPosition { slot: position.slot + 1, ..position },
             _ => ItemPosition { chunk: position.chunk + 1, slot: 0 },
@@ -76,15 +79,20 @@ impl<T> Ordered<T> {
 
     /// The number of items from `from` up to `to`, without `to`.
     pub(crate) fn between(&self, from: ItemPosition, to: ItemPosition) -> usize {
-        self.slices(from, to).map(<[T]>::len).sum()
+        self.parts(from, to).inspect(|_| steps::count(1)).map(<[T]>::len).sum()
     }
 
     pub(crate) fn iter(&self, from: ItemPosition, to: ItemPosition) -> impl Iterator<Item = &T> {
-        self.slices(from, to).flatten()
+        self.parts(from, to).flatten().inspect(|_| steps::count(1))
     }
 
     /// The items from `from` up to `to`, without `to`, as slices of the chunks.
     pub(crate) fn slices(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
+        self.parts(from, to).inspect(|slice| steps::count(slice.len()))
+    }
+
+    /// The same without counting steps.
+    fn parts(&self, from: ItemPosition, to: ItemPosition) -> impl DoubleEndedIterator<Item = &[T]> {
         // If `to` is the end, its chunk does not exist and adds nothing.
         (from.chunk..=to.chunk.max(from.chunk)).filter_map(move |i| {
             let chunk = self.chunks.get(i)?;

@@ -23,6 +23,7 @@
 //! - A client that creates a session again under an old id also starts its request numbers again.
 //!   (Ids are random unless the client chooses one.)
 
+use crate::tables::steps::{Counted, Set};
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
 use crate::entry::record::Record;
@@ -33,7 +34,7 @@ use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::snapmap::SnapMap;
 use crate::tables::waits::WaiterNumber;
 use crate::types::*;
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 
 /// The fact that marks a refusal which leaves open whether the request was done.
@@ -149,18 +150,18 @@ pub(crate) struct Requests {
     pub(crate) next_order: u64,
     /// One-shot requests in the order of their answers. An entry whose request has gone, or was
     /// answered again, is skipped.
-    drop_order: VecDeque<(u64, OneShot)>,
+    drop_order: Counted<VecDeque<(u64, OneShot)>>,
     pub(crate) series: SnapMap<SeriesId, Series>,
     pub(crate) in_series: SnapMap<InSeries, Remembered>,
     /// All series by the time of their last use.
-    by_use: BTreeSet<(LogTime, SeriesId)>,
+    by_use: Set<(LogTime, SeriesId)>,
     /// How many one-shot requests and series each user has.
     by_user: CountBy<Box<str>>,
     /// How many requests of each session, and of each series, are kept.
     by_session: CountBy<SessionId>,
     by_series: CountBy<u64>,
     /// Answers whose bodies can be dropped, by namespace and then by age.
-    bodies: BTreeSet<(NamespaceId, u64, RequestKey)>,
+    bodies: Set<(NamespaceId, u64, RequestKey)>,
     pub(crate) bytes: ByNamespace,
 }
 

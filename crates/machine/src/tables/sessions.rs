@@ -11,10 +11,10 @@
 //!
 //! `Commit` reports every change of a key's owner to this table (`attach`, `detach`).
 
-use std::collections::BTreeSet;
 use std::ops::Bound;
 use std::sync::Arc;
 
+use crate::tables::steps::{Set};
 use crate::entry::codec::Write as _;
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_struct};
@@ -180,13 +180,13 @@ const TREE_FORMAT: u8 = 2;
 pub(crate) struct Sessions {
     pub(crate) table: SnapMap<SessionId, Session>,
     /// Which keys each session owns. Derived from the keys.
-    attached: BTreeSet<(SessionId, Key)>,
+    attached: Set<(SessionId, Key)>,
     attached_counts: CountBy<SessionId>,
     /// An attached key counts in its own namespace.
     pub(crate) bytes: ByNamespace,
-    by_namespace: BTreeSet<(NamespaceId, SessionId)>,
+    by_namespace: Set<(NamespaceId, SessionId)>,
     /// Sessions by the user who created them.
-    by_user: BTreeSet<(NamespaceId, Box<str>, SessionId)>,
+    by_user: Set<(NamespaceId, Box<str>, SessionId)>,
     counts: ByNamespace,
 }
 

@@ -4,15 +4,16 @@
 //! runs, a change to an entry that it has not reached yet costs one extra clone of that entry. The
 //! caller must take all slices or call `abort`, because the clones are kept until then.
 
-use std::collections::BTreeMap;
 use std::ops::{Bound, RangeBounds};
+
+use crate::tables::steps::{self, Map};
 
 /// How many entries are taken at a time. A slice ends when it has enough bytes.
 const ENTRIES_AT_ONCE: usize = 32;
 
 #[derive(Clone, Debug)]
 pub(crate) struct SnapMap<K, V> {
-    map: BTreeMap<K, V>,
+    map: Map<K, V>,
     snapshot: Option<Snapshot<K, V>>,
 }
 
@@ -22,12 +23,12 @@ struct Snapshot<K, V> {
     written: Option<K>,
     /// The old values of entries that changed before they were written. `None`: the entry did not
     /// exist.
-    aside: BTreeMap<K, Option<V>>,
+    aside: Map<K, Option<V>>,
 }
 
 impl<K, V> Default for SnapMap<K, V> {
     fn default() -> Self {
-        Self { map: BTreeMap::new(), snapshot: None }
+        Self { map: Map::default(), snapshot: None }
     }
 }
 
@@ -125,6 +126,7 @@ impl<K: Ord + Clone, V: Clone> SnapMap<K, V> {
     }
 
     fn keep_aside(&mut self, key: &K) {
+        steps::count(1);
         let Some(snapshot) = &mut self.snapshot else { return };
         let unwritten = snapshot.written.as_ref().is_none_or(|w| w < key);
         if unwritten && !snapshot.aside.contains_key(key) {
@@ -143,7 +145,7 @@ pub(crate) trait SnapTable {
 impl<K, V> SnapTable for SnapMap<K, V> {
     fn begin(&mut self) {
         assert!(self.snapshot.is_none(), "one snapshot at a time");
-        self.snapshot = Some(Snapshot { written: None, aside: BTreeMap::new() });
+        self.snapshot = Some(Snapshot { written: None, aside: Map::default() });
     }
 
     fn abort(&mut self) {
@@ -161,6 +163,7 @@ impl<K: Ord + Clone, V: Clone> FromIterator<(K, V)> for SnapMap<K, V> {
 mod tests {
     use super::*;
     use proptest::prelude::*;
+    use std::collections::BTreeMap;
 
     #[derive(Clone, Debug)]
     enum Step {

@@ -5,13 +5,13 @@
 //! twice. A wait ends when it gets what it asked for, when its session ends, or at the first entry
 //! whose stamp reaches its deadline: then it ends before the transactions of that entry.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 
 use prost::Message;
 use tenure_wire::tenure::v1;
 
+use crate::tables::steps::{Map, Set};
 use crate::entry::calls::{Answer, Call};
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::Coded;
@@ -230,13 +230,13 @@ pub(crate) type WaiterPosition = (i64, WaiterNumber);
 
 #[derive(Default)]
 struct Queue {
-    order: BTreeSet<WaiterPosition>,
-    owners: BTreeSet<(OwnerKey, WaiterNumber)>,
-    sessions: BTreeSet<(SessionId, WaiterNumber)>,
-    requests: BTreeSet<(RequestId, WaiterNumber)>,
+    order: Set<WaiterPosition>,
+    owners: Set<(OwnerKey, WaiterNumber)>,
+    sessions: Set<(SessionId, WaiterNumber)>,
+    requests: Set<(RequestId, WaiterNumber)>,
     /// For locks: the same positions, grouped by what matters to the search for deadlocks. Waiters
     /// of one group differ only in who is ahead of them.
-    groups: BTreeMap<u32, BTreeSet<WaiterPosition>>,
+    groups: Map<u32, Set<WaiterPosition>>,
 }
 
 /// A request without its acknowledgement, which is not part of its identity.
@@ -280,11 +280,11 @@ pub(crate) struct Waits {
     pub(crate) table: SnapMap<WaiterNumber, Waiter>,
     pub(crate) next: WaiterNumber,
     // Derived from the table:
-    by_session: BTreeSet<(SessionId, WaiterNumber)>,
+    by_session: Set<(SessionId, WaiterNumber)>,
     /// The digest comes first, so that a lookup needs no copy of the name.
-    by_owner: BTreeSet<(u64, OwnerKey, WaiterNumber)>,
-    queues: BTreeMap<ObjectKey, Queue>,
-    deadlines: BTreeSet<(LogTime, WaiterNumber)>,
+    by_owner: Set<(u64, OwnerKey, WaiterNumber)>,
+    queues: Map<ObjectKey, Queue>,
+    deadlines: Set<(LogTime, WaiterNumber)>,
     counts: CountBy<SessionId>,
     /// How many waiters wait for several things at once.
     of_several: u64,
@@ -493,7 +493,7 @@ impl Waits {
     ) -> Vec<(WaiterNumber, &Waiter)> {
         let Some(queue) = self.queues.get(key).filter(|_| from < to) else { return Vec::new() };
         let mut turns: Vec<WaiterPosition> = Vec::new();
-        for (group, all) in &queue.groups {
+        for (group, all) in queue.groups.iter() {
             // Two, because one may belong to the target itself.
             turns.extend(all.range(from..to).take(if *group == BUSY { max } else { 2 }));
         }

@@ -1,0 +1,153 @@
+//! Counts the steps that calls take in the tables, so that a test can prove that no call scans one:
+//! see `tests/it/steps.rs`.
+//!
+//! A step is an entry that an iterator visits, or a change of an entry in a `SnapMap`. Lookups are
+//! free. Tables that can grow large use [`Map`] and [`Set`], which are the standard B-trees with
+//! iterators that count.
+//!
+//! The counter only exists in builds with debug assertions. It is not part of the state, and the
+//! machine never reads it.
+
+use std::borrow::Borrow;
+use std::collections::{BTreeMap, BTreeSet, VecDeque, btree_map, btree_set, vec_deque};
+use std::ops::{Deref, DerefMut, RangeBounds};
+
+#[cfg(debug_assertions)]
+thread_local! {
+    static STEPS: std::cell::Cell<usize> = const { std::cell::Cell::new(0) };
+}
+
+/// The steps that all machines have taken on this thread.
+#[cfg(debug_assertions)]
+pub fn steps_taken() -> usize {
+    STEPS.get()
+}
+
+#[inline(always)]
+pub(crate) fn count(_steps: usize) {
+    #[cfg(debug_assertions)]
+    STEPS.set(STEPS.get().wrapping_add(_steps));
+}
+
+pub(crate) type Map<K, V> = Counted<BTreeMap<K, V>>;
+pub(crate) type Set<T> = Counted<BTreeSet<T>>;
+
+/// A collection whose scans count. Its methods hide those of the same name in the collection.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Counted<C>(C);
+
+#[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
+impl<K: Ord, V> Map<K, V> {
+    pub(crate) fn iter(&self) -> Walk<btree_map::Iter<'_, K, V>> {
+        Walk(self.0.iter())
+    }
+
+    pub(crate) fn iter_mut(&mut self) -> Walk<btree_map::IterMut<'_, K, V>> {
+        Walk(self.0.iter_mut())
+    }
+
+    pub(crate) fn keys(&self) -> Walk<btree_map::Keys<'_, K, V>> {
+        Walk(self.0.keys())
+    }
+
+    pub(crate) fn values(&self) -> Walk<btree_map::Values<'_, K, V>> {
+        Walk(self.0.values())
+    }
+
+    pub(crate) fn values_mut(&mut self) -> Walk<btree_map::ValuesMut<'_, K, V>> {
+        Walk(self.0.values_mut())
+    }
+
+    pub(crate) fn range<Q: Ord + ?Sized>(&self, range: impl RangeBounds<Q>) -> Walk<btree_map::Range<'_, K, V>>
+    where
+        K: Borrow<Q>,
+    {
+        Walk(self.0.range(range))
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&K, &mut V) -> bool) {
+        count(self.len());
+        self.0.retain(keep);
+    }
+}
+
+#[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
+impl<T: Ord> Set<T> {
+    pub(crate) fn iter(&self) -> Walk<btree_set::Iter<'_, T>> {
+        Walk(self.0.iter())
+    }
+
+    pub(crate) fn range(&self, range: impl RangeBounds<T>) -> Walk<btree_set::Range<'_, T>> {
+        Walk(self.0.range(range))
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
+        count(self.len());
+        self.0.retain(keep);
+    }
+}
+
+#[allow(dead_code, reason = "a new scan must count, whichever method it uses")]
+impl<T> Counted<VecDeque<T>> {
+    pub(crate) fn iter(&self) -> Walk<vec_deque::Iter<'_, T>> {
+        Walk(self.0.iter())
+    }
+
+    pub(crate) fn retain(&mut self, keep: impl FnMut(&T) -> bool) {
+        count(self.len());
+        self.0.retain(keep);
+    }
+}
+
+impl<C> Deref for Counted<C> {
+    type Target = C;
+
+    fn deref(&self) -> &C {
+        &self.0
+    }
+}
+
+impl<C> DerefMut for Counted<C> {
+    fn deref_mut(&mut self) -> &mut C {
+        &mut self.0
+    }
+}
+
+impl<T, C: FromIterator<T>> FromIterator<T> for Counted<C> {
+    fn from_iter<I: IntoIterator<Item = T>>(items: I) -> Self {
+        Self(items.into_iter().collect())
+    }
+}
+
+impl<'a, T> IntoIterator for &'a Set<T> {
+    type Item = &'a T;
+    type IntoIter = Walk<btree_set::Iter<'a, T>>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        Walk(self.0.iter())
+    }
+}
+
+/// An iterator that counts a step for each item.
+#[derive(Clone)]
+pub(crate) struct Walk<I>(I);
+
+impl<I: Iterator> Iterator for Walk<I> {
+    type Item = I::Item;
+
+    fn next(&mut self) -> Option<I::Item> {
+        self.0.next().inspect(|_| count(1))
+    }
+
+    fn size_hint(&self) -> (usize, Option<usize>) {
+        self.0.size_hint()
+    }
+}
+
+impl<I: DoubleEndedIterator> DoubleEndedIterator for Walk<I> {
+    fn next_back(&mut self) -> Option<I::Item> {
+        self.0.next_back().inspect(|_| count(1))
+    }
+}
+
+impl<I: ExactSizeIterator> ExactSizeIterator for Walk<I> {}
