@@ -33,6 +33,7 @@ use crate::state::{Machine, Position};
 use crate::tables::locks::Lock;
 use crate::tables::members;
 use crate::tables::requests::{Lookup, crowded, forgotten_with};
+use crate::tables::rights::AccessChanges;
 use crate::tables::schema::{AccessMode, LOCKS};
 use crate::tables::schema::{LockEventKind, ObjectKey};
 use crate::tables::waits::{Waiter, WaiterNumber, Wanted};
@@ -149,6 +150,7 @@ impl Machine {
         self.run_due(out);
         self.requests.drop_old(self.stamp, batch.txns.len());
         let access = (self.access_revision(), self.access_mode());
+        self.objects.indexes.access.changed = AccessChanges::default();
         for (number, txn) in (batch.origin.first..).zip(&batch.txns) {
             let ticket = Ticket { member: batch.origin.member, boot: batch.origin.boot, number };
             self.check_system(txn)?;

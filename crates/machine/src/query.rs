@@ -224,7 +224,7 @@ impl Machine {
     pub fn session_things(&self, id: SessionId) -> Vec<SessionThing> {
         // Each grant is listed, because a session may hold several permits of a lock.
         let locks = self.locks.locks_of(id).into_iter().flat_map(|key| {
-            let own = self.locks.get(&key).into_iter().flat_map(|lock| lock.holders().filter(|it| it.session == id));
+            let own = self.locks.get(&key).into_iter().flat_map(|lock| lock.holders_of(id));
             let (native, name) = (key.native_key(), key.name().to_vec());
             let thing = |token| SessionThing { kind: ThingKind::Lock, key: native.clone(), name: name.clone(), token };
             own.map(|holder| thing(holder.token)).collect::<Vec<_>>()

@@ -580,8 +580,8 @@ impl Read for v1::PoolListRequest {
         if self.waited {
             let (machine, caller) = (view.machine, view.caller());
             let (prefix, after) = (self.prefix.as_bytes(), behind(self.after.as_bytes()));
-            let found = machine.waits.waited_for(view.namespace, Pool::KIND, prefix, after);
-            let found = found.filter(|key| caller.sees(Kind::Pools, key.name()));
+            let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, Pool::KIND, prefix, from);
+            let found = caller.visible(Kind::Pools, after, walk, |key| key.name());
             let pools = found.filter_map(|key| {
                 Some(machine.objects.get::<Pool>(key)?.to_message_with_waiters(view, &text(key.name())))
             });

@@ -4,11 +4,11 @@
 //! A compaction applies to every namespace, a cut to one. Both come from the log, so members agree
 //! on what can be read. A span of keys never leaves the namespace of its first key.
 
-use crate::tables::steps::{Map, Set};
 use crate::entry::record::Record;
 use crate::entry::reply::Change;
 use crate::tables::keys::{Keys, SnapshotMark};
 use crate::tables::memory::KeysMemory;
+use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
 #[derive(Default)]

@@ -3,8 +3,8 @@
 //! This is a queue in chunks. Adding a change never moves the others, so a long history causes no
 //! stall, and a position is found without a search.
 
-use crate::tables::steps;
 use crate::entry::record::Record;
+use crate::tables::steps;
 use std::collections::VecDeque;
 
 /// Changes per chunk: 16 KiB.

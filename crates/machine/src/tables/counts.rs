@@ -3,7 +3,7 @@
 use std::borrow::Borrow;
 use std::ops::RangeFrom;
 
-use crate::tables::steps::{Map};
+use crate::tables::steps::Map;
 use crate::types::NamespaceId;
 
 /// Takes from a count what was added to it before. A count that wrapped around would be part of the

@@ -1,8 +1,7 @@
 //! The indexes of kinds that need more than keys, deadlines and sessions. They are derived from the
 //! table of objects, which reports every change and also its undoing.
 
-
-use crate::tables::steps::{Map, Set};
+use crate::entry::codec;
 use crate::entry::consul::{CatalogCheck, NodeSession};
 use crate::entry::tree::Node;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
@@ -10,6 +9,7 @@ use crate::tables::jobs::JobIndex;
 use crate::tables::queue_settings::first_settings;
 use crate::tables::rights::AccessIndex;
 use crate::tables::schema::*;
+use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
 #[derive(Default)]
@@ -34,7 +34,7 @@ impl Indexes {
             Access::KIND => self.access.note_settings(new.and_then(Access::of)),
             User::KIND => self.access.note_user(key, new.and_then(User::of)),
             Role::KIND => self.access.note_role(key, new.and_then(Role::of)),
-            Logouts::KIND => self.access.note_logouts(both(old, new)),
+            Logouts::KIND => self.access.note_logouts(key, both(old, new)),
             Namespace::KIND => self.access.note_namespace(key, both(old, new)),
             Instance::KIND => self.instances.note(key, both(old, new)),
             Job::KIND => self.jobs.note_job(key, both(old, new)),
@@ -69,13 +69,15 @@ pub(crate) struct CatalogIndex {
     pub(crate) checks: u64,
     /// By the name of the node, in lower case.
     pub(crate) sessions: Map<Box<str>, NodeSessions>,
+    /// The nodes that have sessions without a TTL, by the number of those.
+    pub(crate) by_endless: Set<(u64, Box<str>)>,
 }
 
 #[derive(Default)]
 pub(crate) struct NodeSessions {
     pub(crate) ids: Set<SessionId>,
     /// How many of them have no TTL.
-    pub(crate) endless: u64,
+    endless: u64,
 }
 
 impl CatalogIndex {
@@ -84,13 +86,17 @@ impl CatalogIndex {
         let Some(session) = new.or(old) else { return };
         let node: Box<str> = session.node.to_ascii_lowercase().into();
         let (known, endless) = (self.sessions.entry(node.clone()).or_default(), u64::from(session.ttl_ms == 0));
+        self.by_endless.remove(&(known.endless, node.clone()));
         if new.is_some() {
             known.ids.insert(session.id.session());
             known.endless += endless;
-            return;
+        } else {
+            known.ids.remove(&session.id.session());
+            take_from(&mut known.endless, endless);
         }
-        known.ids.remove(&session.id.session());
-        take_from(&mut known.endless, endless);
+        if known.endless > 0 {
+            self.by_endless.insert((known.endless, node.clone()));
+        }
         if known.ids.is_empty() {
             self.sessions.remove(&node);
         }
@@ -143,6 +149,9 @@ pub(crate) struct InstanceIndex {
     /// Services of the default namespace whose names have capitals, by their names in lower case.
     /// DNS ignores case.
     pub(crate) mixed_case: Map<Box<[u8]>, Set<ObjectKey>>,
+    /// Instances of the default namespace that are not copies from the catalog, by the digest of
+    /// their host. Consul's clients see them on the node of that name.
+    by_host: Set<(u64, ObjectKey)>,
     /// Instances that a member probes.
     pub(crate) probed: Set<ObjectKey>,
     /// Rises when one of them changes, for the task that runs the probes here. Not part of the
@@ -172,6 +181,14 @@ impl InstanceIndex {
         if known.counts == HealthCounts::default() {
             self.services.remove(&service);
         }
+        let is_listed = |it: &&Instance| key.namespace() == NamespaceId::DEFAULT && !it.is_mirrored();
+        let [from, to] = [old, new].map(|it| it.filter(is_listed).map(|it| host_digest(it.host())));
+        if from != to {
+            if let Some(host) = from {
+                self.by_host.remove(&(host, key.clone()));
+            }
+            self.by_host.extend(to.map(|host| (host, key.clone())));
+        }
         let is_probed = |instance: Option<&Instance>| instance.is_some_and(|it| is_probed(&it.spec));
         self.probes_version += u64::from(is_probed(old) || is_probed(new));
         match (is_probed(old), is_probed(new)) {
@@ -194,6 +211,12 @@ impl InstanceIndex {
         }
     }
 
+    /// The instances on a host, and on any other host whose name has the same digest.
+    pub(crate) fn on_host(&self, host: &str) -> impl Iterator<Item = &ObjectKey> + use<'_> {
+        let host = host_digest(host);
+        self.by_host.range((host, ObjectKey::first())..).take_while(move |(of, _)| *of == host).map(|(_, key)| key)
+    }
+
     pub(crate) fn counts(&self, service: &ObjectKey) -> HealthCounts {
         self.services.get(service).map_or(HealthCounts::default(), |known| known.counts)
     }
@@ -201,6 +224,10 @@ impl InstanceIndex {
     pub(crate) fn failures_since(&self, service: &ObjectKey, from: LogTime) -> u64 {
         self.services.get(service).map_or(0, |known| known.failures.range(from..).map(|(_, count)| count).sum())
     }
+}
+
+fn host_digest(host: &str) -> u64 {
+    codec::fold(0, host.to_ascii_lowercase().as_bytes())
 }
 
 /// Schedules that are not paused.

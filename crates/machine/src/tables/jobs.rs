@@ -7,10 +7,10 @@
 //! The table of objects reports every change of jobs and queues, and also its undoing. The result
 //! does not depend on the order in which they are loaded.
 
-use crate::tables::steps::{Map, Set};
 use crate::entry::command::JobId;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
 use crate::tables::schema::{DONE, Job, JobState, LEASED, ObjectKey, READY};
+use crate::tables::steps::{Map, Set};
 use crate::types::{LogTime, NamespaceId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -50,9 +50,9 @@ pub(crate) struct QueueJobs {
     /// How many done jobs may be trimmed.
     done_free: u64,
     /// The first job of each rank of each tenant, in the order of delivery.
-    heads: Set<Head>,
+    heads: Heads,
     /// The same for tenants that have reached their cap.
-    capped: Set<Head>,
+    capped: Heads,
     ready: Map<(u8, Tenant), Set<(u64, JobId)>>,
     /// The number of deliveries in progress for each tenant.
     leased: CountBy<Arc<str>>,
@@ -67,6 +67,36 @@ pub(crate) struct QueueJobs {
 }
 
 type Head = (u8, u64, JobId, Tenant);
+
+/// First jobs of tenants.
+#[derive(Default)]
+struct Heads {
+    by_turn: Set<Head>,
+    /// By rank and id. Jobs without a tenant are left out, so that most queues do not pay for this.
+    by_age: Set<(u8, JobId)>,
+}
+
+impl Heads {
+    fn insert(&mut self, head: Head) {
+        let (rank, _, id, tenant) = &head;
+        if tenant.is_some() {
+            self.by_age.insert((*rank, *id));
+        }
+        self.by_turn.insert(head);
+    }
+
+    fn remove(&mut self, head: &Head) {
+        let (rank, _, id, _) = head;
+        self.by_age.remove(&(*rank, *id));
+        self.by_turn.remove(head);
+    }
+
+    /// The oldest job of a rank that has a tenant.
+    fn oldest(&self, rank: u8) -> Option<JobId> {
+        let [first, end] = [rank, rank + 1].map(|rank| (rank, JobId { revision: 0, index: 0 }));
+        self.by_age.range(first..end).next().map(|(_, id)| *id)
+    }
+}
 
 /// The rank of the lowest priority.
 const LAST_RANK: u8 = 15;
@@ -257,23 +287,30 @@ impl QueueJobs {
 
     /// The next job to be delivered.
     pub(crate) fn next(&self) -> Option<JobId> {
-        self.heads.first().map(|(_, _, id, _)| *id)
+        self.heads.by_turn.first().map(|(_, _, id, _)| *id)
     }
 
     /// The rank of the next job.
     pub(crate) fn first_rank(&self) -> Option<u8> {
-        self.heads.first().map(|(rank, ..)| *rank)
+        self.heads.by_turn.first().map(|(rank, ..)| *rank)
     }
 
     /// The rank of the lowest priority that may be delivered.
     pub(crate) fn last_rank(&self) -> Option<u8> {
-        self.heads.last().map(|(rank, ..)| *rank)
+        self.heads.by_turn.last().map(|(rank, ..)| *rank)
     }
 
     /// The oldest of the jobs that higher priorities are delivered before.
     pub(crate) fn longest_passed_over(&self) -> Option<JobId> {
         let first = self.first_rank()?;
-        self.heads.iter().filter(|(rank, ..)| *rank > first).map(|(_, _, id, _)| *id).min()
+        (first + 1..=LAST_RANK)
+            .flat_map(|rank| [self.first_without_tenant(rank), self.heads.oldest(rank)])
+            .flatten()
+            .min()
+    }
+
+    fn first_without_tenant(&self, rank: u8) -> Option<JobId> {
+        self.ready.get(&(rank, None))?.first().map(|(_, id)| *id)
     }
 
     pub(crate) fn group(&self, name: &str) -> Option<&Group> {
@@ -327,7 +364,8 @@ impl QueueJobs {
 
     /// The job that has probably been ready longest, judged by the ids of the first jobs.
     pub(crate) fn oldest_ready(&self) -> Option<JobId> {
-        self.heads.iter().chain(&self.capped).map(|(_, _, id, _)| *id).min()
+        let oldest = |rank| [self.first_without_tenant(rank), self.heads.oldest(rank), self.capped.oldest(rank)];
+        (0..=LAST_RANK).flat_map(oldest).flatten().min()
     }
 
     /// The first tenants by name with ready or leased jobs, and how many each has.
@@ -476,7 +514,7 @@ impl QueueJobs {
         }
         self.cap = cap;
         let (heads, capped) = (std::mem::take(&mut self.heads), std::mem::take(&mut self.capped));
-        for head in heads.iter().chain(&capped).cloned() {
+        for head in heads.by_turn.iter().chain(&capped.by_turn).cloned() {
             let heads = if self.is_capped(head.3.as_ref()) { &mut self.capped } else { &mut self.heads };
             heads.insert(head);
         }
@@ -484,12 +522,7 @@ impl QueueJobs {
 }
 
 /// Updates the first jobs of all queues.
-fn move_in_all(
-    all: &mut Set<(JobId, u64)>,
-    queue: u64,
-    before: Option<(u64, JobId)>,
-    after: Option<(u64, JobId)>,
-) {
+fn move_in_all(all: &mut Set<(JobId, u64)>, queue: u64, before: Option<(u64, JobId)>, after: Option<(u64, JobId)>) {
     if before != after {
         if let Some((_, id)) = before {
             all.remove(&(id, queue));
@@ -498,8 +531,8 @@ fn move_in_all(
     }
 }
 
-fn first_head(heads: &Set<Head>, rank: u8) -> Option<u64> {
+fn first_head(heads: &Heads, rank: u8) -> Option<u64> {
     let zero = JobId { revision: 0, index: 0 };
-    let (found, turn, ..) = heads.range((rank, 0, zero, None)..).next()?;
+    let (found, turn, ..) = heads.by_turn.range((rank, 0, zero, None)..).next()?;
     (*found == rank).then_some(*turn)
 }

@@ -11,7 +11,6 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::tables::steps::{Map, Set};
 use crate::entry::codec::Write as _;
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::Coded;
@@ -21,6 +20,7 @@ use crate::entry::reply::Holder;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
 use crate::tables::schema::{LOCKS, ObjectKey};
 use crate::tables::snapmap::SnapMap;
+use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
 /// The largest number of permits of a lock.
@@ -503,6 +503,16 @@ impl Lock {
         match self {
             Self::Plain(plain) => Box::new(std::iter::once(&plain.holder)),
             Self::Wide(wide) => Box::new(wide.live().map(|hold| &hold.holder)),
+        }
+    }
+
+    /// The holders that belong to one session.
+    pub(crate) fn holders_of(&self, session: SessionId) -> Box<dyn Iterator<Item = &Holder> + '_> {
+        match self {
+            Self::Plain(plain) => Box::new((plain.holder.session == session).then_some(&plain.holder).into_iter()),
+            Self::Wide(wide) => {
+                Box::new(wide.of_session(session).filter(|(_, hold)| hold.is_live()).map(|(_, hold)| &hold.holder))
+            }
         }
     }
 

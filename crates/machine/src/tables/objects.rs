@@ -4,7 +4,6 @@
 //! All indexes are derived from the table. `set` returns the old object, so that a refused
 //! transaction can put it back.
 
-use crate::tables::steps::{Set};
 use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::{Coded, decode_all, encoded};
 use crate::entry::record::{Meta, Record};
@@ -12,6 +11,7 @@ use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::indexes::Indexes;
 use crate::tables::schema::{DropRank, LockEvent, LockEvents, Object, ObjectKey, Stored, is_signal};
 use crate::tables::snapmap::SnapMap;
+use crate::tables::steps::Set;
 use crate::types::*;
 use std::ops::Bound;
 use std::sync::Arc;

@@ -23,7 +23,6 @@
 //! - A client that creates a session again under an old id also starts its request numbers again.
 //!   (Ids are random unless the client chooses one.)
 
-use crate::tables::steps::{Counted, Set};
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_enum, coded_struct};
 use crate::entry::record::Record;
@@ -32,6 +31,7 @@ use crate::entry::reply::{OpReply, Rejection, Reply, TxnReply, name};
 use crate::entry::request_id::RequestId;
 use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::snapmap::SnapMap;
+use crate::tables::steps::{Counted, Set};
 use crate::tables::waits::WaiterNumber;
 use crate::types::*;
 use std::collections::VecDeque;

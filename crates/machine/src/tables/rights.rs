@@ -45,7 +45,17 @@ pub(crate) struct AccessIndex {
     /// Logins that were ended.
     pub(crate) ended: Arc<BTreeSet<u64>>,
     pub(crate) namespaces: Namespaces,
+    /// Since the transactions of the current entry began.
+    pub(crate) changed: AccessChanges,
     roles: BTreeMap<Box<str>, Vec<Right>>,
+}
+
+/// Which callers may have lost a right or a login.
+#[derive(Default)]
+pub(crate) struct AccessChanges {
+    /// The mode has changed, which affects all callers.
+    pub(crate) mode: bool,
+    pub(crate) users: BTreeSet<Box<str>>,
 }
 
 /// What a check needs to know of a user.
@@ -66,11 +76,14 @@ impl Known {
 
 impl AccessIndex {
     pub(crate) fn note_settings(&mut self, new: Option<&Access>) {
+        let before = self.mode;
         (self.mode, self.revision) = new.map_or_else(Default::default, |new| (new.mode, new.revision));
+        self.changed.mode |= self.mode != before;
     }
 
     pub(crate) fn note_user(&mut self, key: &ObjectKey, new: Option<&User>) {
         let Ok(name) = std::str::from_utf8(key.name()) else { return };
+        self.changed.users.insert(name.into());
         match new {
             Some(User { since, roles, .. }) => {
                 let known = Known { since: *since, rights: self.rights_of(roles), roles: roles.clone() };
@@ -93,10 +106,12 @@ impl AccessIndex {
             if let Some(known) = self.users.get_mut(&user) {
                 known.rights = rights;
             }
+            self.changed.users.insert(user);
         }
     }
 
-    pub(crate) fn note_logouts(&mut self, (old, new): (Option<&Logouts>, Option<&Logouts>)) {
+    pub(crate) fn note_logouts(&mut self, key: &ObjectKey, (old, new): (Option<&Logouts>, Option<&Logouts>)) {
+        self.changed.users.extend(std::str::from_utf8(key.name()).ok().map(Box::from));
         let ended = Arc::make_mut(&mut self.ended);
         for (login, _) in old.into_iter().flat_map(|old| &old.ended) {
             ended.remove(login);

@@ -742,6 +742,11 @@ impl Instance {
         self.spec.session == 0 && self.spec.check.is_none() && self.leaves.is_none()
     }
 
+    /// The name of its node for Consul's clients.
+    pub(crate) fn host(&self) -> &str {
+        if self.spec.host.is_empty() { &self.spec.address } else { &self.spec.host }
+    }
+
     /// When it became critical, if it was up before.
     pub(crate) fn failed_at(&self) -> Option<LogTime> {
         (self.checked == Health::Critical && self.fell).then_some(self.since)

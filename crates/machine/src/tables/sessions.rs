@@ -14,7 +14,6 @@
 use std::ops::Bound;
 use std::sync::Arc;
 
-use crate::tables::steps::{Set};
 use crate::entry::codec::Write as _;
 use crate::entry::codec::{DecodeError, Reader};
 use crate::entry::coded::{Coded, coded_struct};
@@ -24,6 +23,7 @@ use crate::tables::counts::{ByNamespace, CountBy};
 use crate::tables::locks::{read_key, write_key};
 use crate::tables::schema::ObjectKey;
 use crate::tables::snapmap::SnapMap;
+use crate::tables::steps::Set;
 use crate::types::*;
 
 /// How many releases a session remembers, so that a repeated one succeeds again.

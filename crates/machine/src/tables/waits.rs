@@ -11,9 +11,8 @@ use std::sync::Arc;
 use prost::Message;
 use tenure_wire::tenure::v1;
 
-use crate::tables::steps::{Map, Set};
 use crate::entry::calls::{Answer, Call};
-use crate::entry::codec::{DecodeError, Reader};
+use crate::entry::codec::{self, DecodeError, Reader};
 use crate::entry::coded::Coded;
 use crate::entry::coded::{coded_enum, coded_struct};
 use crate::entry::command::{Added, Asked, Proof, Ticket};
@@ -21,8 +20,9 @@ use crate::entry::reply::OpReply;
 use crate::entry::request_id::RequestId;
 use crate::tables::counts::{ByNamespace, CountBy, take_from};
 use crate::tables::locks::{HoldMode, OwnerKey, owner_digest};
-use crate::tables::schema::{LOCKS, ObjectKey};
+use crate::tables::schema::{self, LOCKS, ObjectKey};
 use crate::tables::snapmap::SnapMap;
+use crate::tables::steps::{Map, Set};
 use crate::types::*;
 
 /// The order of arrival, over all queues. Never used twice.
@@ -261,6 +261,19 @@ fn group_of(waiter: &Waiter) -> u32 {
     }
 }
 
+fn user_digest(user: &str) -> Option<u64> {
+    (!user.is_empty()).then(|| codec::fold(0, user.as_bytes()))
+}
+
+/// The queue of jobs, if this is where receivers wait for one of its groups.
+fn queue_of_group(place: &ObjectKey) -> Option<ObjectKey> {
+    if place.kind() != <schema::Queue as schema::Stored>::KIND {
+        return None;
+    }
+    let end = place.name().iter().position(|byte| *byte == 0)?;
+    Some(ObjectKey::new(place.kind(), place.namespace(), &place.name()[..end]))
+}
+
 impl Queue {
     fn join_group(&mut self, group: u32, turn: WaiterPosition) {
         self.groups.entry(group).or_default().insert(turn);
@@ -283,7 +296,11 @@ pub(crate) struct Waits {
     by_session: Set<(SessionId, WaiterNumber)>,
     /// The digest comes first, so that a lookup needs no copy of the name.
     by_owner: Set<(u64, OwnerKey, WaiterNumber)>,
+    /// By the digest of the user. Callers without a user are left out.
+    by_user: Set<(u64, WaiterNumber)>,
     queues: Map<ObjectKey, Queue>,
+    /// How many receivers wait for groups, by their queue of jobs.
+    of_groups: CountBy<ObjectKey>,
     deadlines: Set<(LogTime, WaiterNumber)>,
     counts: CountBy<SessionId>,
     /// How many waiters wait for several things at once.
@@ -331,6 +348,10 @@ impl Waits {
         take_from(&mut self.preferred, u64::from(old.rank < 0));
         self.by_session.remove(&(old.session, number));
         self.by_owner.remove(&(owner.digest(), owner.clone(), number));
+        if let Some(user) = user_digest(&old.principal) {
+            self.by_user.remove(&(user, number));
+        }
+        old.on.iter().filter_map(queue_of_group).for_each(|queue| self.of_groups.remove(&queue, 1));
         if let Some(deadline) = old.deadline {
             assert!(self.deadlines.remove(&(deadline, number)), "waiter {number} would never time out");
         }
@@ -366,6 +387,8 @@ impl Waits {
         self.preferred += u64::from(new.rank < 0);
         self.by_session.insert((new.session, number));
         self.by_owner.insert((owner.digest(), owner.clone(), number));
+        self.by_user.extend(user_digest(&new.principal).map(|user| (user, number)));
+        new.on.iter().filter_map(queue_of_group).for_each(|queue| self.of_groups.add(queue, 1));
         if let Some(deadline) = new.deadline {
             self.deadlines.insert((deadline, number));
         }
@@ -380,6 +403,12 @@ impl Waits {
             }
         }
         self.counts.add(new.session, new.on.len() as u64);
+    }
+
+    /// The waits of a user, and of any other user whose name has the same digest.
+    pub(crate) fn of_user(&self, user: &str) -> impl Iterator<Item = WaiterNumber> {
+        let all = user_digest(user).map(|user| self.by_user.range((user, 0)..=(user, WaiterNumber::MAX)));
+        all.into_iter().flatten().map(|(_, number)| *number)
     }
 
     fn waits_of<'a>(&'a self, owner: &'a OwnerKey) -> impl Iterator<Item = WaiterNumber> + 'a {
@@ -438,9 +467,9 @@ impl Waits {
         all.map(|(key, _)| key).take_while(move |key| key.is_among(kind, namespace, prefix))
     }
 
-    /// The number of waiters in all queues whose names begin with this name and a zero byte.
+    /// The number of receivers that wait for groups of this queue of jobs.
     pub(crate) fn len_below(&self, key: &ObjectKey) -> u64 {
-        self.below(key).map(|(_, queue)| queue.order.len() as u64).sum()
+        self.of_groups.get(key)
     }
 
     /// The queues whose names begin with this name and a zero byte, in the order in which their

@@ -204,18 +204,24 @@ impl Machine {
         thing_of(key).is_some_and(|(namespace, kind, name)| self.caller(asker, namespace).sees(kind, name))
     }
 
-    /// Waits whose callers have lost the right to what they wait for.
+    /// Waits whose callers have lost the right to what they wait for in the current entry.
     pub(crate) fn denied_waits(&self) -> Vec<(WaiterNumber, Refusal)> {
         if self.access_mode() != AccessMode::On {
             return Vec::new();
         }
-        let denied = self.waits.table.iter().filter_map(|(number, waiter)| {
+        let changed = &self.objects.indexes.access.changed;
+        let affected: BTreeSet<WaiterNumber> = match changed.mode {
+            true => self.waits.table.iter().map(|(number, _)| *number).collect(),
+            false => changed.users.iter().flat_map(|user| self.waits.of_user(user)).collect(),
+        };
+        let denied = affected.into_iter().filter_map(|number| {
+            let waiter = self.waits.get(number)?;
             let lost = waiter.on.iter().find_map(|on| {
                 let (namespace, kind, name) = thing_of(on.as_bytes())?;
                 let caller = self.caller(self.asker(&waiter.principal, waiter.proof.as_ref()), namespace);
                 caller.may(kind, Verb::Write, Names::One(name)).err()
             });
-            Some((*number, lost?))
+            Some((number, lost?))
         });
         denied.collect()
     }

@@ -74,9 +74,16 @@ impl Machine {
             let (services, checks) = (self.on_node(name).cloned().collect(), self.on_node(name).cloned().collect());
             nodes.insert(name.to_ascii_lowercase(), Populated { node: node.clone(), services, checks });
         }
-        for (key, instance) in self.objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded) {
+        let objects = &self.objects;
+        let instances: Vec<_> = match only {
+            Some(name) => {
+                objects.indexes.instances.on_host(name).filter_map(|key| Some((key, objects.get(key)?))).collect()
+            }
+            None => objects.list::<Instance>(NamespaceId::DEFAULT, b"", Bound::Unbounded).collect(),
+        };
+        for (key, instance) in instances {
             let is_wanted =
-                !instance.is_mirrored() && only.is_none_or(|name| name.eq_ignore_ascii_case(host_of(instance)));
+                !instance.is_mirrored() && only.is_none_or(|name| name.eq_ignore_ascii_case(instance.host()));
             let Some((name, id)) = instance_parts(key.name()).filter(|_| is_wanted) else { continue };
             let is_kept =
                 self.object::<Service>(NamespaceId::DEFAULT, name.as_bytes()).is_some_and(|it| it.keeps(instance));
@@ -99,7 +106,7 @@ impl Machine {
 
     /// An instance that was registered through Tenure's own API.
     fn native_listed(&self, name: &str, id: &str, instance: &Instance, is_kept: bool) -> Listed {
-        let (it, host) = (&instance.spec, host_of(instance));
+        let (it, host) = (&instance.spec, instance.host());
         let (created, modified) = (instance.token, instance.token);
         let node = self.catalog_node(host).cloned().unwrap_or_else(|| {
             let spec = NodeSpec { name: host.into(), address: it.address.as_str().into(), ..NodeSpec::default() };
@@ -148,8 +155,4 @@ impl Machine {
         };
         Listed { node, service: Arc::new(service), checks }
     }
-}
-
-fn host_of(instance: &Instance) -> &str {
-    if instance.spec.host.is_empty() { &instance.spec.address } else { &instance.spec.host }
 }

@@ -85,8 +85,7 @@ impl Machine {
 
     /// The node with the most sessions that have no TTL, and their number.
     pub fn most_endless_sessions(&self) -> Option<(&str, u64)> {
-        let counts = self.objects.indexes.catalog.sessions.iter().map(|(node, sessions)| (&**node, sessions.endless));
-        counts.filter(|(_, count)| *count > 0).max_by_key(|(_, count)| *count)
+        self.objects.indexes.catalog.by_endless.last().map(|(count, node)| (&**node, *count))
     }
 }
 

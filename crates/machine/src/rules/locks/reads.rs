@@ -38,9 +38,9 @@ impl Read for v1::LockListRequest {
     fn read(&self, view: &View<'_>) -> Result<v1::LockListReply, Refusal> {
         let (machine, prefix, caller) = (view.machine, self.prefix.as_bytes(), view.caller());
         if self.waited {
-            let found = machine.waits.waited_for(view.namespace, LOCKS, prefix, behind(self.after.as_bytes()));
-            let found = found.filter_map(|key| machine.lock_info(key, 0));
-            let found = found.filter(|info| caller.sees(Kind::Locks, &info.name)).map(|info| lock_message(view, &info));
+            let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
+            let found = caller.visible(Kind::Locks, behind(self.after.as_bytes()), walk, |key| key.name());
+            let found = found.filter_map(|key| machine.lock_info(key, 0)).map(|info| lock_message(view, &info));
             let (locks, next) = page(found.map(|lock| (lock.name.clone(), Some(lock))), page_limit(self.limit)?);
             return Ok(v1::LockListReply { locks, next, ..Default::default() });
         }

@@ -51,7 +51,10 @@ impl Rule for v1::QueueConfigureRequest {
         let key = commit.queue_for(&self.queue);
         let mut queue = commit.queue(&key).clone();
         let given = self.settings.clone().unwrap_or_default();
+        let group_rules = |settings: &v1::QueueSettings| (settings.group_in_flight(), settings.dead_blocks_group());
+        let before = group_rules(&queue.settings);
         change(&mut queue.settings, &given);
+        let affects_groups = group_rules(&queue.settings) != before;
         check_settings(&queue.settings)?;
         if queue.settings.breaker.is_none() {
             (queue.tripped, queue.tally) = (None, Tally::default());
@@ -62,6 +65,9 @@ impl Rule for v1::QueueConfigureRequest {
         }
         let settings = Some(queue.settings.clone());
         commit.put_object(&key, queue);
+        if affects_groups {
+            commit.advance_all_groups(&key);
+        }
         commit.serve_whole_queue(&key);
         Ok(v1::QueueConfigureReply { settings, ..Default::default() })
     }

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use crate::commit::Commit;
 use crate::entry::command::JobId;
+use crate::entry::refusal::text;
 use crate::rules::queues::job::group_place;
 use crate::tables::jobs::QueueJobs;
 use crate::tables::schema::{Job, JobState, LEASED, ObjectKey, Queue, READY};
@@ -164,11 +165,26 @@ impl Commit<'_> {
         groups.for_each(|group| self.serve_group(key, group));
     }
 
-    /// Delivers ready jobs after a change that affects the whole queue.
-    pub(super) fn serve_whole_queue(&mut self, key: &ObjectKey) {
+    /// Updates all groups after a change of the settings that decide when their jobs may start.
+    pub(super) fn advance_all_groups(&mut self, key: &ObjectKey) {
         let queued = self.jobs_of_queue(self.queue(key).number);
         let groups: Vec<Arc<str>> =
             queued.into_iter().flat_map(QueueJobs::groups).map(|(name, _)| name.clone()).collect();
-        self.serve_groups(key, groups.iter());
+        groups.iter().for_each(|group| self.advance_group(key, group, None));
+    }
+
+    /// Delivers ready jobs after a change that affects the whole queue.
+    pub(super) fn serve_whole_queue(&mut self, key: &ObjectKey) {
+        self.serve_queue(key, None);
+        let Some((_, queued)) = self.open_queue(key).filter(|(_, queued)| queued.counts[READY] > 0) else { return };
+        // Only groups with both jobs and receivers matter, and there may be many with one of them.
+        let mut places: Vec<ObjectKey> = if (queued.groups().len() as u64) < self.m.waits.len_below(key) {
+            queued.groups().map(|(group, _)| group_place(key, group)).collect()
+        } else {
+            let has_jobs = |place: &ObjectKey| queued.group(&text(&place.name()[key.name().len() + 1..])).is_some();
+            self.m.waits.queues_below(key).into_iter().filter(has_jobs).collect()
+        };
+        places.sort_unstable();
+        places.iter().for_each(|place| self.serve_receivers(key, place));
     }
 }
