@@ -12,4 +12,6 @@ mod growth;
 mod limits;
 mod native;
 mod script;
+#[cfg(debug_assertions)]
+mod steps;
 mod tree;

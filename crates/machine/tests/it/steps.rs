@@ -1,0 +1,655 @@
+//! The work of a call depends on what it asks for, and not on what exists.
+//!
+//! One state has very many things of every kind. Every call runs against it, and its steps in the
+//! tables are counted: see `src/tables/steps.rs`. No bound depends on the size, and the size is
+//! above all of them, so a scan fails the test. So does a new call without a case here.
+//!
+//! `TENURE_THINGS` sets the size, and `--nocapture` shows the counts. Users, roles, namespaces and
+//! members are few, because only operators create them. The search for deadlocks has a limit of its
+//! own, which is not tested here.
+
+use std::collections::BTreeSet;
+use std::fmt::Debug;
+use std::sync::Arc;
+
+use tenure_machine::*;
+use tenure_wire::Method;
+
+use crate::script::meta;
+
+/// How many things of each kind the state has by default.
+const THINGS: u64 = 15_000;
+/// The limit for the holders and the waiters of one lock, and for the instances of one service.
+const CROWD_MAX: u64 = 10_000;
+
+/// The bound for a call about one thing.
+const FEW: usize = 60;
+/// For a page of 100 things.
+const PAGE: usize = 500;
+/// For a call that moves or returns up to 1,000 things.
+const PIECE: usize = 4_000;
+/// For a list with a filter: it ends after examining 5,000 things.
+const EXAMINED: usize = 5_000 + FEW;
+/// For a redrive, which examines 10,000 dead jobs, and for all instances of a service.
+const CROWD: usize = 10_000 + FEW;
+
+/// May do everything in the default namespace, and has created all things there.
+const WORKER: &str = "worker";
+/// May read one name, which comes after all others.
+const GUEST: &str = "guest";
+const DEFAULT: NamespaceId = NamespaceId::DEFAULT;
+/// An empty namespace.
+const TEAM: NamespaceId = NamespaceId(1);
+/// The session of the calls that are counted.
+const OWN: u64 = 1;
+/// The session of a client of the tree.
+const OF_TREE: SessionId = SessionId(2);
+const HOUR_MS: u64 = 3_600_000;
+
+/// A message of the API with these fields.
+macro_rules! m {
+    ($message:ident $(, $field:ident: $value:expr)*) => {{
+        #[allow(unused_mut)]
+        let mut message = v1::$message::default();
+        $(message.$field = $value.into();)*
+        message
+    }};
+}
+
+#[test]
+fn no_call_takes_more_steps_because_more_things_exist() {
+    #[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
+    let things = std::env::var("TENURE_THINGS").map_or(THINGS, |things| things.parse().unwrap());
+    let w = &mut World::new(things);
+    reads(w);
+    figures(w);
+    keys_and_sessions(w);
+    counters_and_pools(w);
+    idempotency(w);
+    queues(w);
+    services_and_schedules(w);
+    configs(w);
+    locks(w);
+    tree(w);
+    consul(w);
+    access(w);
+
+    let calls = Call::PATHS.iter().map(|(path, _)| path).chain(Look::PATHS);
+    w.failures.extend(calls.filter(|path| !w.covered.contains(*path)).map(|path| format!("{path} has no case")));
+    assert!(w.failures.is_empty(), "with {things} things of each kind:\n{}", w.failures.join("\n"));
+}
+
+struct World {
+    machine: Machine,
+    /// The caller of changes.
+    user: &'static str,
+    /// The token of the connection of `OF_TREE`, and the number of its next write.
+    connection: (Revision, u64),
+    /// The paths of the calls that have a case.
+    covered: BTreeSet<&'static str>,
+    failures: Vec<String>,
+}
+
+impl World {
+    fn new(things: u64) -> Self {
+        let (machine, connection) = (Machine::new(), (Revision(0), 0));
+        let mut w = Self { machine, user: WORKER, connection, covered: BTreeSet::new(), failures: Vec::new() };
+        w.run(Op::RaiseBehaviour { to: BEHAVIOUR });
+        w.run(m!(NamespaceCreateRequest, name: "team"));
+        let all = m!(Permission, kind: "all", read: true, write: true, manage: true);
+        w.run(m!(RoleAddRequest, name: WORKER, permissions: [all]));
+        w.run(m!(RoleAddRequest, name: GUEST, permissions: [m!(Permission, kind: "all", name: "zz", read: true)]));
+        for user in [ROOT, WORKER, GUEST] {
+            w.run(m!(UserAddRequest, name: user, no_password: true, roles: [user.to_owned()]));
+        }
+        w.run(session(OWN));
+        w.run(session(OF_TREE.0));
+        w.run(connect());
+        w.connection.0 = w.machine.revision();
+        let parent = w.tree_write(create("/many"));
+        w.run(parent);
+        w.run(m!(PoolCreateRequest, name: "stock", capacity: 2 * things));
+        w.run(m!(QueueConfigureRequest, queue: "idle"));
+        w.run(acquire("wanted", "boss", OWN));
+        (0..things).for_each(|i| w.add_things(i));
+        w.run(m!(AccessEnableRequest));
+
+        let Counts { keys, sessions, locks_held, waiters, requests, .. } = w.machine.counts();
+        let jobs = w.machine.job_counts().states;
+        let counts = [keys, sessions, locks_held, waiters, requests, w.machine.node_count(), jobs[3], jobs[6]];
+        assert!(counts.iter().all(|count| *count >= things), "{counts:?}");
+        w
+    }
+
+    /// Adds one thing of every kind, and one to each thing that contains many.
+    fn add_things(&mut self, i: u64) {
+        let (name, id) = (&*nth(i), session_of(i));
+        self.run(session(id));
+        self.apply(Txn { request: Some(self.request()), ..Txn::of(put(name, id)) }).unwrap().unwrap();
+        self.run(m!(CounterAddRequest, name: name, delta: 1i64));
+        self.run(m!(SequenceNextRequest, name: name));
+        self.run(m!(IdempotencyOnceRequest, key: name, retention_ms: HOUR_MS, result: m!(IdempotencyResult)));
+        self.run(m!(ConfigPublishRequest, key: name, content: "1"));
+        self.run(schedule(name));
+
+        self.run(acquire(name, "holder", id));
+        self.run(acquire(name, name, id));
+
+        self.run(m!(PoolCreateRequest, name: name, capacity: 1u64));
+        self.run(reserve(name));
+        self.run(reserve(name));
+        self.run(reserve("stock"));
+
+        self.run(enqueue(name, m!(NewJob)));
+        self.run(enqueue("tenants", m!(NewJob, tenant: name, group: name)));
+        self.run(m!(ReceiveRequest, queues: ["idle".to_owned()], groups: [name.to_owned()], wait_ms: 20_000u64));
+        self.run(enqueue("failing", m!(NewJob)));
+        let (job, token) = self.deliver("failing");
+        self.run(m!(NackRequest, id: job, token: token, dead: true));
+
+        self.run(register(name, "only", id));
+        // The calls that are counted add a few more.
+        if i < CROWD_MAX - 10 {
+            self.run(acquire("wanted", &format!("w{i}"), id));
+            self.run(v1::LockAcquireRequest { mode: v1::LockMode::Shared.into(), ..acquire("shared", name, id) });
+            self.run(register("web", name, id));
+        }
+
+        let node = self.tree_write(create(&format!("/many/{name}")));
+        self.run(node);
+        self.run(of_consul(consul_key(consul::KeyVerb::Set, name)));
+        self.run(of_consul(consul_node(consul::Verb::Set(None), name)));
+        self.run(of_consul(consul_session(id << 32, name)));
+    }
+
+    /// Applies an entry. `None` if the transaction waits.
+    fn apply(&mut self, txn: Txn) -> Option<Result<OpReply, Rejection>> {
+        let index = self.machine.position().index.0 + 1;
+        let origin = Origin { member: MemberId(1), boot: 1, first: index };
+        let txns = vec![Txn { principal: self.user.into(), ..txn }];
+        let batch = Batch { behaviour: self.machine.behaviour(), origin, txns, ..Batch::default() };
+        let mut out = Applied::default();
+        self.machine.apply(Position { index: Index(index), term: Term(1) }, batch, &mut out).unwrap();
+        let (_, reply) = out.replies.into_iter().find(|(ticket, _)| ticket.number == index)?;
+        Some(reply.result.map(|mut txn| txn.results.remove(0)))
+    }
+
+    /// Runs an operation without counting.
+    #[track_caller]
+    fn run(&mut self, op: impl Into<Op>) -> Option<OpReply> {
+        self.apply(Txn::of(op.into())).transpose().unwrap()
+    }
+
+    /// The id of the next request.
+    fn request(&self) -> RequestId {
+        RequestId::Uuid((u128::from(self.machine.position().index.0) << 64 | 0x0101_0101_0101_0101).to_be_bytes())
+    }
+
+    /// Receives a job, and returns its id and token.
+    fn deliver(&mut self, queue: &str) -> (String, u64) {
+        let Some(OpReply::Call(answer)) = self.run(m!(ReceiveRequest, queues: [queue.to_owned()])) else { panic!() };
+        let Answer::JobReceive(received) = &*answer else { panic!("{answer:?}") };
+        (received.jobs[0].id.clone(), received.jobs[0].token)
+    }
+
+    fn tree_write(&mut self, change: TreeChange) -> Op {
+        let (connection, number) = self.connection;
+        self.connection.1 += 1;
+        let (identities, changes) = (Vec::new(), vec![change]);
+        Op::Tree(Box::new(TreeWrite { session: OF_TREE, connection, number, identities, changes }))
+    }
+
+    /// The token of what the last change has granted.
+    fn token(&self) -> u64 {
+        self.machine.revision().0
+    }
+
+    /// Counts the steps of `work`.
+    #[track_caller]
+    fn count<T>(&mut self, bound: usize, what: &str, work: impl FnOnce(&mut Self) -> T) -> T {
+        let before = steps_taken();
+        let result = work(self);
+        let (steps, line) = (steps_taken() - before, std::panic::Location::caller().line());
+        let report = format!("{steps} steps of {bound} in line {line}: {what}");
+        println!("{report}");
+        self.failures.extend((steps > bound).then_some(report));
+        result
+    }
+
+    /// Counts a read that is not a call of the list.
+    #[track_caller]
+    fn query<T>(&mut self, bound: usize, what: &str, read: impl FnOnce(&Machine) -> T) {
+        self.count(bound, what, |w| read(&w.machine));
+    }
+
+    /// Counts a change with the checks before the log. It must succeed, because a refusal is cheap.
+    #[track_caller]
+    fn change(&mut self, bound: usize, what: &str, op: Op) -> Option<OpReply> {
+        let txn = Txn { principal: self.user.into(), request: Some(self.request()), ..Txn::of(op) };
+        let result = self.count(bound, what, |w| {
+            let machine = &w.machine;
+            let _ = (machine.may_change(&txn), machine.cost(&txn), machine.admit(&txn), machine.only_tells(&txn));
+            w.apply(txn)
+        })?;
+        let has_failed = matches!(
+            result,
+            Err(_) | Ok(OpReply::Tree(TreeReply::Failed { .. }) | OpReply::Consul(consul::Reply::Unmet))
+        );
+        self.failures.extend(has_failed.then(|| format!("{what} has failed: {result:?}")));
+        result.ok()
+    }
+
+    /// Counts a call of the list of changes.
+    #[track_caller]
+    fn call<M: Method + Framed>(&mut self, bound: usize, message: M) -> Option<Arc<Answer>> {
+        self.covered.insert(M::PATH);
+        let OpReply::Call(answer) = self.change(bound, M::PATH, message.into())? else { return None };
+        Some(answer)
+    }
+
+    /// Counts a call of the list of reads: for a caller with all rights, for one with almost none,
+    /// and in another namespace. Only the first one must succeed.
+    #[track_caller]
+    fn read<M: Method + prost::Message + Debug>(&mut self, bound: usize, message: M) {
+        self.covered.insert(M::PATH);
+        let look = Look::read(M::PATH, message.encode_to_vec().into()).unwrap();
+        for (user, namespace, bound) in [(ROOT, DEFAULT, bound), (GUEST, DEFAULT, bound), (ROOT, TEAM, FEW)] {
+            let what = format!("{} as {user} in namespace {}", M::PATH, namespace.0);
+            let refusal = self.count(bound, &what, |w| {
+                look.look(&Looking { asker: Asker::User(user), ..Looking::new(&w.machine, namespace) }).err()
+            });
+            let refusal = refusal.filter(|_| (user, namespace) == (ROOT, DEFAULT));
+            self.failures.extend(refusal.map(|refusal| format!("{message:?} has failed: {refusal:?}")));
+        }
+    }
+}
+
+// ---- The cases ----
+
+fn reads(w: &mut World) {
+    let name = &*nth(7);
+    for (prefix, bound) in [("", PAGE), ("nothing", FEW)] {
+        w.read(bound, m!(CounterListRequest, prefix: prefix));
+        w.read(bound, m!(SequenceListRequest, prefix: prefix));
+        w.read(bound, m!(IdempotencyListRequest, prefix: prefix));
+        w.read(bound, m!(ScheduleListRequest, prefix: prefix));
+        w.read(bound, m!(QueueListRequest, prefix: prefix));
+        w.read(bound, m!(ConfigListRequest, prefix: prefix));
+        w.read(bound, m!(UserListRequest, prefix: prefix));
+        w.read(bound, m!(RoleListRequest, prefix: prefix));
+        w.read(bound, m!(NamespaceListRequest, prefix: prefix));
+        for waited in [false, true] {
+            w.read(bound, m!(PoolListRequest, prefix: prefix, waited: waited));
+            w.read(bound, m!(LockListRequest, prefix: prefix, waited: waited));
+        }
+    }
+    w.read(PAGE, m!(ServiceListRequest));
+    w.read(PAGE, m!(IdempotencyListRequest, all_scopes: true));
+    w.read(EXAMINED, m!(IdempotencyListRequest, all_scopes: true, state: "failed"));
+    for (queue, state) in [("tenants", "ready"), ("tenants", "dead"), ("failing", "dead"), ("failing", "done")] {
+        w.read(PAGE, m!(JobListRequest, queue: queue, state: state));
+    }
+    w.read(FEW, m!(NodeListRequest, path: "/"));
+    w.read(PAGE, m!(NodeListRequest, path: "/many"));
+
+    w.read(FEW, m!(CounterGetRequest, name: name));
+    w.read(FEW, m!(SequenceGetRequest, name: name));
+    w.read(FEW, m!(PoolGetRequest, name: name));
+    w.read(PAGE, m!(PoolGetRequest, name: "stock"));
+    w.read(FEW, m!(ServiceGetRequest, service: name));
+    w.read(CROWD, m!(ServiceGetRequest, service: "web", tags: ["nothing".to_owned()]));
+    w.read(FEW, m!(IdempotencyGetRequest, key: name));
+    w.read(FEW, m!(ScheduleGetRequest, name: name));
+    for queue in [name, "tenants", "idle", "failing"] {
+        w.read(PAGE, m!(QueueGetRequest, name: queue));
+    }
+    let (job, _) = w.deliver(name);
+    w.read(FEW, m!(JobGetRequest, id: job));
+    w.read(FEW, m!(ConfigGetRequest, key: name));
+    w.read(FEW, m!(ConfigHistoryRequest, key: name));
+    w.read(FEW, m!(LockGetRequest, name: name));
+    w.read(PAGE, m!(LockGetRequest, name: "wanted"));
+    w.read(PIECE, m!(LockGetRequest, name: "shared"));
+    w.read(FEW, m!(NodeGetRequest, path: "/many"));
+    w.read(FEW, m!(AccessStatusRequest));
+    w.read(FEW, m!(UserGetRequest, name: GUEST));
+    w.read(FEW, m!(RoleGetRequest, name: GUEST));
+    w.read(FEW, m!(NamespaceGetRequest, name: "default"));
+}
+
+/// What the server asks for regularly, and for its status and metrics.
+fn figures(w: &mut World) {
+    w.query(FEW, "counts", |m| (m.counts(), m.job_counts(), m.lock_counts(), m.node_count(), m.checksum()));
+    w.query(FEW, "memory", |m| (m.memory(), m.usage(DEFAULT), m.open_jobs(DEFAULT), m.dropped_bytes()));
+    w.query(FEW, "endless sessions", |m| m.most_endless_sessions().is_some());
+    w.query(FEW, "deadlines", |m| (m.next_deadline(0), m.next_moment(), m.next_schedule(0), m.checksum_due()));
+    w.query(PAGE, "schedules", |m| (m.due_schedules(u64::MAX, None, 100), m.schedules_ahead(0, 100)));
+    w.query(PAGE, "probes", |m| m.probed_instances(None, 100));
+    w.machine.set_memory_limits(MemoryLimits { soft: 1, hard: 1 });
+    w.query(FEW, "short of memory", |m| (m.is_short_of_room(), m.room_due(), m.autocompact(0, 0, 10)));
+    w.machine.set_memory_limits(MemoryLimits::default());
+    for kind in [Counter::KIND, LOCKS, SESSIONS] {
+        let span = Span::etcd(Space::Native, DEFAULT, &[kind], &[kind + 1]);
+        w.query(PAGE, "the first page of a watch", |m| m.native_slice(&span, None, 100));
+    }
+}
+
+fn keys_and_sessions(w: &mut World) {
+    let span = |from: &str, to: &str| Span::etcd(Space::Keys, DEFAULT, from.as_bytes(), to.as_bytes());
+    let (one, none, all) = (span(&nth(7), ""), span("x", "y"), span("a", "z"));
+    let before = w.machine.revision();
+    w.change(FEW, "put", put(&nth(7), OWN));
+    w.change(PAGE, "delete", Op::Delete(Delete { span: span(&nth(8), &nth(10)), prev: true }));
+    w.change(FEW, "delete nothing", Op::Delete(Delete { span: none.clone(), prev: true }));
+    for revision in [0, before.0 as i64] {
+        let range = |span: &Span| Range { revision, limit: 100, ..Range::of(span.clone()) };
+        w.query(FEW, "get", |m| m.range(&range(&one)).unwrap());
+        w.query(FEW, "an empty range", |m| m.range(&range(&none)).unwrap());
+        // As in etcd, the answer has the number of all keys. That takes a step per 128 keys.
+        w.query(PIECE, "a page of keys", |m| m.range(&range(&all)).unwrap());
+    }
+    w.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));
+    w.query(PAGE, "keys for a watch", |m| m.range_slice(&all, before, None, 100));
+    w.query(FEW, "changes for a watch", |m| m.changes(&one, before, 1 << 20).unwrap());
+
+    for (user, namespace, bound) in [(WORKER, DEFAULT, PAGE), (GUEST, DEFAULT, EXAMINED), (ROOT, TEAM, FEW)] {
+        let list = |m: &Machine| m.sessions_of(Asker::User(user), namespace, SessionId(0), 100, |_| m!(Session));
+        w.query(bound, "a page of sessions", list);
+    }
+    let id = SessionId(session_of(20));
+    let token = w.machine.session(id).unwrap().token;
+    w.query(FEW, "a session", |m| (m.session(id), m.session_keys(id), m.session_things(id), m.locks_to_yield(id)));
+    w.change(FEW, "create a session", session(3));
+    w.change(FEW, "end a session", Op::SessionEnd { session: SessionId(session_of(21)), token: None });
+    w.user = SYSTEM;
+    w.change(FEW, "checkpoint", Op::SessionCheckpoint { session: id, token, remaining_ms: Some(1) });
+    w.change(FEW, "expire a session", Op::SessionExpire { session: id, token, term: Term(1) });
+    w.change(FEW, "compact", Op::Compact { revision: before.0 as i64 });
+    w.count(PAGE, "free history", |w| w.machine.maintain(100));
+    w.change(FEW, "make room", Op::MakeRoom { bytes: 1 });
+    w.user = WORKER;
+}
+
+fn counters_and_pools(w: &mut World) {
+    let name = &*nth(30);
+    w.call(FEW, m!(CounterAddRequest, name: name, delta: 1i64));
+    w.call(FEW, m!(CounterSetRequest, name: name, value: 5i64));
+    w.call(FEW, m!(CounterDeleteRequest, name: name));
+    w.call(FEW, m!(SequenceNextRequest, name: name));
+
+    w.call(FEW, m!(PoolCreateRequest, name: "new", capacity: 1u64));
+    w.call(FEW, m!(PoolDeleteRequest, name: "new"));
+    w.call(FEW, m!(PoolResizeRequest, name: "stock", capacity: 1u64 << 40));
+    w.call(FEW, m!(PoolRestockRequest, name: "stock", quantity: 1u64));
+    let [(id, token), other] = [(); 2].map(|()| match w.call(FEW, reserve("stock")).as_deref() {
+        Some(Answer::Reserve(hold)) => (hold.id, hold.token),
+        other => panic!("{other:?}"),
+    });
+    w.call(FEW, m!(ReservationCancelRequest, pool: "stock", id: other.0, token: other.1));
+    w.call(FEW, m!(ReservationExtendRequest, pool: "stock", id: id, token: token, hold_ms: HOUR_MS));
+    w.call(FEW, m!(ReservationConfirmRequest, pool: "stock", id: id, token: token));
+    w.call(FEW, m!(PoolReturnRequest, name: "stock", quantity: 1u64));
+    // The first one waits. The second one has its units already.
+    for pool in [name, "stock"] {
+        let request = meta(w.request());
+        w.call(FEW, reserve(pool));
+        w.call(FEW, m!(ReservationGiveUpRequest, pool: pool, reserve: request));
+    }
+}
+
+fn idempotency(w: &mut World) {
+    use v1::idempotency_fail_request::How;
+    use v1::idempotency_reconcile_request::Decision;
+    let begin = |key: &str| m!(IdempotencyBeginRequest, key: key, retention_ms: HOUR_MS);
+    w.call(FEW, begin("a"));
+    let attempt = w.token();
+    w.call(FEW, v1::IdempotencyBeginRequest { wait_ms: 1_000, ..begin("a") });
+    w.run(v1::IdempotencyBeginRequest { wait_ms: 1_000, waiter: "other".into(), ..begin("a") });
+    w.call(FEW, m!(IdempotencyLeaveRequest, key: "a", waiter: "other"));
+    w.call(FEW, m!(IdempotencyHeartbeatRequest, key: "a", attempt: attempt));
+    let checkpoint = m!(IdempotencyCheckpoint, name: "half");
+    w.call(FEW, m!(IdempotencyCheckpointRequest, key: "a", attempt: attempt, checkpoint: checkpoint));
+    w.call(FEW, m!(IdempotencyCompleteRequest, key: "a", attempt: attempt, result: m!(IdempotencyResult)));
+    w.call(FEW, m!(IdempotencyDeleteRequest, key: "a", reason: "test"));
+    w.call(FEW, begin("b"));
+    let attempt = w.token();
+    w.call(FEW, m!(IdempotencyFailRequest, key: "b", attempt: attempt, how: How::Unknown(true)));
+    w.call(FEW, m!(IdempotencyReconcileRequest, key: "b", decision: Decision::Release(true)));
+    w.call(FEW, m!(IdempotencyOnceRequest, key: "c", retention_ms: HOUR_MS, result: m!(IdempotencyResult)));
+}
+
+fn queues(w: &mut World) {
+    let queue = "tenants";
+    w.call(FEW, enqueue("new", m!(NewJob)));
+    w.call(FEW, enqueue(queue, m!(NewJob, tenant: "new", group: "new", dedup_key: "new")));
+    // One of the many receivers waits for this job.
+    w.call(FEW, enqueue("idle", m!(NewJob, group: nth(7))));
+    w.call(FEW, m!(ReceiveRequest, queues: ["idle".to_owned()], wait_ms: 1_000u64, receiver: "r"));
+    w.call(FEW, m!(LeaveRequest, receiver: "r"));
+
+    let (id, token) = w.deliver(queue);
+    w.call(FEW, m!(JobHeartbeatRequest, id: &id, token: token));
+    w.call(FEW, m!(AckRequest, receipts: [m!(JobReceipt, id: id, token: token)]));
+    let (id, token) = w.deliver(queue);
+    w.call(FEW, m!(NackRequest, id: id, token: token));
+    let (id, token) = w.deliver(queue);
+    w.call(FEW, m!(JobReleaseRequest, id: &id, token: token));
+    w.call(FEW, m!(JobCancelRequest, id: id));
+    // After 20 urgent jobs, the oldest of all others is delivered.
+    w.run(m!(EnqueueRequest, queue: queue, jobs: vec![m!(NewJob, priority: 1); 30]));
+    w.call(PAGE, m!(ReceiveRequest, queues: [queue.to_owned()], max: 30u32));
+
+    w.run(enqueue("idle", m!(NewJob, group: "new")));
+    for (queue, paused) in [(queue, true), (queue, false), ("idle", true), ("idle", false)] {
+        w.call(FEW, m!(QueueConfigureRequest, queue: queue, settings: m!(QueueSettings, paused: paused)));
+    }
+    w.call(CROWD, m!(RedriveRequest, queue: "failing", contains: "nothing"));
+    w.call(PIECE, m!(RedriveRequest, queue: "failing"));
+    w.call(PIECE, m!(PurgeRequest, queue: queue, confirm: queue));
+}
+
+fn services_and_schedules(w: &mut World) {
+    w.call(FEW, m!(ServiceGuardRequest, service: "web", percent: 50u32));
+    let check = m!(ServiceCheck, kind: v1::service_check::Kind::TtlMs(10_000));
+    w.call(FEW, m!(ServiceRegisterRequest, service: "web", instance: "new", address: "h", check: check));
+    w.call(FEW, m!(ServiceHeartbeatRequest, service: "web", instance: "new", health: Health::Critical));
+    w.call(FEW, m!(ServiceDrainRequest, service: "web", instance: "new"));
+    w.call(FEW, m!(ServiceDeregisterRequest, service: "web", instance: "new"));
+
+    w.call(FEW, schedule("new"));
+    let (name, changed) = ("new".into(), w.machine.revision());
+    w.user = SYSTEM;
+    w.change(FEW, "tick", Op::Tick(Box::new(ScheduleTick { name, changed, seen: 0, at: 1, run: true, next: 2 })));
+    w.user = WORKER;
+    w.call(FEW, m!(ScheduleRunRequest, name: "new"));
+    w.call(FEW, m!(SchedulePauseRequest, name: "new"));
+    w.call(FEW, m!(ScheduleResumeRequest, name: "new"));
+    w.call(FEW, m!(ScheduleDeleteRequest, name: "new"));
+}
+
+fn configs(w: &mut World) {
+    let key = &*nth(7);
+    let candidate = || m!(ConfigPublishRequest, key: key, content: "2", rollout: m!(ConfigRollout, share: 1u32));
+    w.call(FEW, candidate());
+    w.call(FEW, m!(ConfigStageRequest, key: key, version: 2u64, rollout: m!(ConfigRollout, share: 2u32)));
+    w.call(FEW, m!(ConfigAbortRequest, key: key, version: 2u64));
+    w.call(FEW, candidate());
+    w.call(FEW, m!(ConfigPromoteRequest, key: key, version: 3u64));
+    w.call(FEW, m!(ConfigRollbackRequest, key: key, version: 1u64));
+    w.call(FEW, m!(ConfigDeleteRequest, key: key));
+    // The server has checked version 1 against the schema.
+    let call = m!(ConfigSetSchemaRequest, key: nth(8), schema: "{}").into_call();
+    w.covered.insert(v1::ConfigSetSchemaRequest::PATH);
+    w.change(FEW, "set a schema", Op::Call(Box::new(Asked { call, added: Added::check(1) })));
+}
+
+fn locks(w: &mut World) {
+    w.call(FEW, acquire("new", "me", OWN));
+    let token = w.token();
+    w.call(FEW, m!(LockPublishRequest, name: "new", session: OWN, token: token, value: "v"));
+    // The owner holds a lock, so this searches for a deadlock.
+    let request = meta(w.request());
+    w.call(FEW, acquire("wanted", "me", OWN));
+    w.call(FEW, m!(LockCancelRequest, name: "wanted", session: OWN, acquire: request));
+    w.call(FEW, m!(LockReleaseRequest, name: "new", session: OWN, token: token, owner_id: "me"));
+    let token = w.machine.lock_with(DEFAULT, b"wanted", 0).unwrap().newest.0;
+    w.call(FEW, m!(LockForceReleaseRequest, name: "wanted", expected_token: token, reason: "test"));
+
+    let items = [m!(LockItem, name: "new"), m!(LockItem, name: "shared", mode: v1::LockMode::Shared)];
+    w.call(FEW, m!(LockAcquireManyRequest, locks: items, session: OWN, owner_id: "me"));
+    let token = w.token();
+    w.query(FEW, "the own hold", |m| m.lock_held_by(DEFAULT, "shared", SessionId(OWN), "me").unwrap());
+    w.call(FEW, m!(LockReleaseRequest, name: "shared", session: OWN, token: token, owner_id: "me"));
+    w.call(FEW, acquire("shared", "writer", OWN));
+
+    let mode = v1::LockMode::Permits;
+    w.call(FEW, m!(LockAcquireRequest, name: "permits", session: OWN, mode: mode, permits: 1u32, of: 2u32));
+    w.call(FEW, m!(LockResizeRequest, name: "permits", of: 3u32));
+}
+
+fn tree(w: &mut World) {
+    let path = || "/many/new".into();
+    let set = TreeChange::SetData { path: path(), data: None, version: -1 };
+    for change in [create("/many/new"), set, TreeChange::Delete { path: path(), version: -1 }] {
+        let write = w.tree_write(change);
+        w.change(FEW, "a write to the tree", write);
+    }
+    w.change(FEW, "connect to the tree", connect());
+    w.query(FEW, "the children of the root", |m| (m.node_children("/").len(), m.nodes_of(OF_TREE)));
+    w.call(PIECE, m!(NodeDeleteRequest, path: "/many", recursive: true));
+}
+
+fn consul(w: &mut World) {
+    use consul::{KeyVerb, Verb};
+    let name = &*nth(7);
+    w.query(FEW, "keys of Consul", |m| (m.pair(name).is_some(), m.pairs(name).count(), m.pairs("nothing").count()));
+    w.query(FEW, "a service of Consul", |m| (m.spellings(name), m.listed(name).count()));
+    w.query(FEW, "a node of Consul", |m| (m.populated(Some(name)), m.sessions_of_node(name).count()));
+    let spec = consul::ServiceSpec { id: "new".into(), name: "web".into(), weights: (1, 1), ..Default::default() };
+    let service = consul::Op::Service { verb: Verb::Set(None), node: name.into(), spec };
+    let lock = consul::KeyOp { session: Some(consul_id(4)), ..consul::KeyOp::new(KeyVerb::Lock, name) };
+    for op in [
+        consul_key(KeyVerb::Set, "new"),
+        consul_key(KeyVerb::DeleteTree, "new"),
+        consul_session(4, name),
+        consul::Op::Key(lock),
+        consul::Op::SessionDestroy(consul_id(4)),
+        service,
+        consul_node(Verb::Delete(None), name),
+    ] {
+        w.change(FEW, "a write of Consul", of_consul(op));
+    }
+}
+
+/// These calls may end the waits of the users that they concern. All waits are those of `WORKER`.
+fn access(w: &mut World) {
+    w.user = ROOT;
+    let permission = || m!(Permission, kind: "locks", write: true);
+    w.call(FEW, m!(RoleAddRequest, name: "new"));
+    w.call(FEW, m!(UserAddRequest, name: "new", no_password: true));
+    w.call(FEW, m!(UserGrantRequest, name: "new", role: "new"));
+    w.call(FEW, m!(RoleGrantRequest, name: "new", permission: permission()));
+    w.call(FEW, m!(RoleRevokeRequest, name: "new", permission: permission()));
+    w.call(FEW, m!(UserSetPasswordRequest, name: "new", password_hash: format!("$2{:58}", "")));
+    w.change(FEW, "log out", Op::EndLogin { user: "new".into(), login: 1, for_ms: HOUR_MS });
+    w.call(FEW, m!(UserRevokeRequest, name: "new", role: "new"));
+    w.call(FEW, m!(RoleDeleteRequest, name: "new"));
+    w.call(FEW, m!(UserDeleteRequest, name: "new"));
+    w.call(FEW, m!(NamespaceCreateRequest, name: "new"));
+    w.call(FEW, m!(NamespaceConfigureRequest, name: "new", quota: m!(NamespaceQuota, bytes: 1u64 << 20)));
+    w.call(FEW, m!(NamespaceDeleteRequest, name: "new"));
+    w.call(FEW, m!(AccessDisableRequest));
+    // Without `observe`, this concerns all users, and must check every wait once.
+    w.call(FEW, m!(AccessEnableRequest, observe: true));
+}
+
+// ---- Messages ----
+
+/// The name of a thing. These come before the other names, so they fill the first page of a list.
+fn nth(i: u64) -> String {
+    format!("e{i:07}")
+}
+
+fn session_of(i: u64) -> u64 {
+    1_000 + i
+}
+
+fn session(id: u64) -> Op {
+    Op::SessionCreate(SessionCreate {
+        id: SessionId(id),
+        face: SessionFace::Native,
+        ttl_ms: 10_000,
+        on_expire: OnExpire::Delete,
+        name: "".into(),
+        metadata: Vec::new(),
+        alias: None,
+        secret: (id == OF_TREE.0).then_some([7; 16]),
+    })
+}
+
+fn put(key: &str, session: u64) -> Op {
+    let (key, session) = (Key::new(Space::Keys, DEFAULT, key.as_bytes()), SessionId(session));
+    Op::Put(Put { key, value: [1].into(), session, prev: false, keep_value: false, keep_session: false })
+}
+
+fn acquire(name: &str, owner: &str, session: u64) -> v1::LockAcquireRequest {
+    m!(LockAcquireRequest, name: name, owner_id: owner, session: session, wait: Wait::Forever)
+}
+
+fn reserve(pool: &str) -> v1::ReserveRequest {
+    m!(ReserveRequest, pool: pool, quantity: 1u64, wait: v1::reserve_request::Wait::WaitMs(HOUR_MS))
+}
+
+fn enqueue(queue: &str, job: v1::NewJob) -> v1::EnqueueRequest {
+    m!(EnqueueRequest, queue: queue, jobs: [job])
+}
+
+fn schedule(name: &str) -> v1::SchedulePutRequest {
+    m!(SchedulePutRequest, name: name, calendar: "@every 1h", queue: "scheduled", job: m!(NewJob))
+}
+
+fn register(service: &str, instance: &str, session: u64) -> v1::ServiceRegisterRequest {
+    let check = m!(ServiceCheck, kind: v1::service_check::Kind::Tcp(m!(TcpProbe)));
+    let request = m!(ServiceRegisterRequest, service: service, instance: instance, address: "h", port: 80u32);
+    v1::ServiceRegisterRequest { session, check: Some(check), ..request }
+}
+
+fn connect() -> Op {
+    Op::TreeConnect { session: OF_TREE, secret: [7; 16], seen: Revision(0) }
+}
+
+fn create(path: &str) -> TreeChange {
+    let (acl, lasts) = (vec![AclEntry::anyone(perms::ALL)], Lasts::UntilDeleted);
+    TreeChange::Create(NewNode { path: path.into(), data: None, acl, lasts, is_sequential: false })
+}
+
+fn of_consul(op: consul::Op) -> Op {
+    Op::Consul(consul::Write::of(op))
+}
+
+fn consul_key(verb: consul::KeyVerb, key: &str) -> consul::Op {
+    consul::Op::Key(consul::KeyOp::new(verb, key))
+}
+
+fn consul_node(verb: consul::Verb, name: &str) -> consul::Op {
+    let spec = consul::NodeSpec { name: name.into(), address: "10.0.0.1".into(), ..Default::default() };
+    consul::Op::Node { verb, spec }
+}
+
+fn consul_id(session: u64) -> consul::Uuid {
+    consul::Uuid { bytes: (u128::from(session) << 65).to_be_bytes() }
+}
+
+fn consul_session(session: u64, node: &str) -> consul::Op {
+    consul::Op::SessionCreate(consul::NodeSession {
+        id: consul_id(session),
+        name: "".into(),
+        node: node.into(),
+        lock_delay_ns: 0,
+        deletes: false,
+        ttl_ms: 0,
+        checks: Vec::new(),
+        details: "".into(),
+        created: Revision(0),
+    })
+}
