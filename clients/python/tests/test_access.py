@@ -2,16 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+import json
 import os
 import subprocess
 import threading
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from pathlib import Path
+from urllib.request import ProxyHandler, Request, build_opener
 
-import httpx
 import pytest
 import tenure
 from conftest import SOON, Server
+from tenure._steps import Ask, NoAnswer
 
 
 def test_a_client_with_a_certificate(tmp_path: Path) -> None:
@@ -26,6 +29,22 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
         with tenure.Client(f"https://{server.address}", timeout=1) as stranger:
             with pytest.raises(tenure.Unavailable, match="certificate"):
                 stranger.get("a")
+
+        async def with_asyncio() -> None:
+            address = server.address.replace("127.0.0.1", "localhost")
+            async with tenure.AsyncClient(
+                address, timeout=SOON, cacert=ca, cert=cert, key=key
+            ) as mine:
+                await mine.put("large", "x" * 1_000_000)
+                large, small = await asyncio.gather(mine.get("large"), mine.get("a"))
+                assert large and small and (len(large.value), small.text) == (1_000_000, "b")
+            async with tenure.AsyncClient(f"https://{address}") as stranger:
+                ask = Ask(f"https://{address}/v1/status", b"", SOON)
+                while "timed out" in str(reply := await stranger._core._async_http().send(ask)):
+                    pass  # The machine is too busy for a handshake.
+                assert isinstance(reply, NoAnswer) and not reply.sent and "certificate" in reply.why
+
+        asyncio.run(with_asyncio())
         with pytest.raises(tenure.Invalid, match="cacert"):
             tenure.Client(server.address, cacert="nowhere")
     finally:
@@ -42,9 +61,13 @@ def test_a_user_with_a_password(own_server: Server) -> None:
     with tenure.Client(own_server.address, timeout=SOON, user="root", password="secret") as root:
         with root.lock("a") as held:
             root.put("a", "b", lock=held)
-    login = {"user": "root", "password": "secret"}
-    answer = httpx.post(f"http://{own_server.address}/v1/access:login", json=login)
-    token = answer.json()["token"]
+    login = json.dumps({"user": "root", "password": "secret"}).encode()
+    url, headers = (
+        f"http://{own_server.address}/v1/access:login",
+        {"content-type": "application/json"},
+    )
+    with build_opener(ProxyHandler({})).open(Request(url, login, headers)) as answer:
+        token = json.load(answer)["token"]
     with tenure.Client(own_server.address, token=token) as again:
         assert again.get("a")
 
@@ -71,7 +94,19 @@ def test_a_connection_that_its_member_has_closed_is_not_used(own_server: Server)
 
 
 @pytest.mark.parametrize(
-    "endpoint", ["10.0.0.1", "http://a", "a:1/v1", "a:1?b", "http://u:p@a:1", "::1", "ftp://a:1"]
+    "endpoint",
+    [
+        "10.0.0.1",
+        "http://a",
+        "a:1/v1",
+        "a:1?b",
+        "http://u:p@a:1",
+        "::1",
+        "ftp://a:1",
+        "a b:1",
+        "a:99999",
+        "a..b:1",
+    ],
 )
 def test_an_endpoint_has_a_host_and_a_port(endpoint: str) -> None:
     """Without a port this would be port 80, where another server may answer."""

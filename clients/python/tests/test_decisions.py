@@ -14,6 +14,7 @@ from urllib.parse import unquote_to_bytes
 
 import pytest
 import tenure
+from conftest import until
 from tenure import _lease
 from tenure._content import (
     GUESTS,
@@ -305,3 +306,20 @@ def test_a_form_that_was_read_before_is_the_same() -> None:
     kind, fields = "application/x-www-form-urlencoded", [(b"b", b"", b"1"), (b"a", b"", b" ")]
     before = fingerprint("POST", b"/", "", kind, b"", fields)
     assert before == fingerprint("POST", b"/", "", kind, b"a=+&_token=7&b=1", None)
+
+
+def test_only_leases_that_last_are_renewed(core: Core) -> None:
+    started: List[str] = []
+
+    def renewal(name: str) -> Steps[None]:
+        started.append(name)
+        yield Pause(0)
+
+    for name in ("first", "later"):
+        ended = Lease("it", 3600.0, _lease.now())
+        ended.end("it is released")
+        core.background.renew(ended, renewal("ended"))
+        core.background.renew(Lease("it", 3600.0, _lease.now()), renewal(name))
+        until(lambda: started, "the renewal")
+        assert started == [name]
+        started.clear()

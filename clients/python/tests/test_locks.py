@@ -198,7 +198,7 @@ def test_a_session_is_renewed_while_its_lock_waits(client: tenure.Client, name: 
 
 
 def test_a_lock_is_held_though_many_calls_wait(server: Server, name: str) -> None:
-    """More than the connections that httpx has by default."""
+    """More than the 100 connections that pools usually have."""
 
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client, client.lock(name):

@@ -10,7 +10,7 @@ import shutil
 import signal
 import threading
 import time
-from importlib import metadata, util
+from importlib import util
 from pathlib import Path
 from typing import Callable, List
 
@@ -284,30 +284,24 @@ print(held.lost, flush=True)
         assert program.stdout.readline() == "True\n"
 
 
-def test_it_works_beside_any_protobuf(programs: Programs) -> None:
-    """The client uses HTTP, so it does not import protobuf, or depend on it."""
-    text = """
-import sys, tenure
-print([name for name in sys.modules if name.split(".")[0] in ("google", "grpc")])
-import google.protobuf
-"""
-    assert programs.run("-c", text) == "[]\n"
-    needed = [one for one in metadata.requires("tenure") or [] if "extra ==" not in one]
-    assert needed == ["httpx>=0.24"]
+def test_it_needs_only_the_standard_library(programs: Programs, name: str) -> None:
+    """So it works beside any version of any package. `-S` hides the installed ones."""
+    assert programs.run("-S", "-c", f"import tenure; print(tenure.add('{name}'))") == "1\n"
 
 
 def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
     file = own_server.folder / "last"
-    with tenure.Client(own_server.address, timeout=1) as client:
-        publish(client, name, '{"rate": 100}')
-        client.settings(name, {"rate": 1}, file=file)
+    patient = tenure.Client(own_server.address, timeout=SOON)
+    with patient, tenure.Client(own_server.address, timeout=1) as client:
+        publish(patient, name, '{"rate": 100}')
+        patient.settings(name, {"rate": 1}, file=file)
         own_server.stop()
         again = client.settings(name, {"rate": 1}, file=file)
         assert (again.value, again.stale) == ({"rate": 100}, True)
         own_server.start()
-        publish(client, name, '{"rate": 200}')
+        publish(patient, name, '{"rate": 200}')
         until(lambda: again.value == {"rate": 200} and not again.stale, "the new value")
-        client.change("configs:delete", {"key": name})
+        patient.change("configs:delete", {"key": name})
         until(lambda: again.stale, "the deletion")
         # Programs keep their last value, even after a restart.
         assert again.value == client.settings(name, {"rate": 1}, file=file).value == {"rate": 200}

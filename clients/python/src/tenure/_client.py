@@ -23,11 +23,10 @@ from typing import (
     Union,
 )
 
-import httpx
-
 from . import _kv, _locks, _once, _queue, _reserve, _session, _settings
 from ._core import Core, payload
 from ._errors import Invalid
+from ._http import locate
 from ._idempotent import RETENTION, Caller, Rule
 from ._idempotent import TTL as ATTEMPT_TTL
 from ._locks import AsyncLock, Lock, LockBase
@@ -298,11 +297,11 @@ def _names(endpoints: Union[str, Sequence[str]]) -> Iterator[str]:
 def _url(endpoint: str, scheme: str) -> str:
     url = endpoint if "://" in endpoint else f"{scheme}://{endpoint}"
     # Without a port this would be port 80, where another server may answer.
-    if not re.fullmatch(r"https?://[^/?#@]+:\d{1,5}/?", url):
+    if not re.fullmatch(r"https?://[^/?#@\x00-\x20]+:\d{1,5}/?", url):
         raise Invalid(f"the endpoint `{endpoint}` is not host:port, such as 127.0.0.1:2379")
     try:
-        httpx.URL(url)
-    except httpx.InvalidURL as error:
+        locate(url)
+    except ValueError as error:
         raise Invalid(f"the endpoint `{endpoint}` is not host:port: {error}") from None
     return url.rstrip("/")
 
@@ -333,6 +332,7 @@ def _login(user: Optional[str], password: Optional[str], token: Optional[str]) -
 def _tls(cacert: Optional[str], cert: Optional[str], key: Optional[str]) -> ssl.SSLContext:
     try:
         context = ssl.create_default_context(cafile=cacert)
+        context.set_alpn_protocols(["http/1.1"])
         if cert:
             context.load_cert_chain(cert, key)
     except OSError as error:

@@ -44,8 +44,7 @@ from typing import (
 )
 from urllib.parse import urlencode
 
-import httpx
-
+from ._batch import AsyncBatcher, Batcher, may_join
 from ._errors import (
     Error,
     Fenced,
@@ -57,6 +56,7 @@ from ._errors import (
     Unknown,
     refused,
 )
+from ._http import AsyncHttp, Http
 from ._lease import Lease, now
 from ._requests import CHANGES_SPAN, WAITS_SPAN, Numbers, Request
 from ._steps import Answer, Ask, Do, NoAnswer, Pause, Step, Steps
@@ -68,7 +68,6 @@ Json = Dict[str, Any]
 # import, the child inherits half a module, and waits forever for the rest.
 codecs.lookup("idna")
 
-CONNECT_TIMEOUT = 1.0
 # A long wait is sent again and again with the same request id, and keeps its place in the queue. So
 # a dead connection delays it by no more than this.
 WAIT_TRY = 30.0
@@ -76,6 +75,8 @@ PAUSE_MIN, PAUSE_MAX = 0.02, 0.5
 # How long to wait for a member's cluster id, in the first and in the second round.
 CHOOSE_TRIES = (0.2, 1.0)
 CHECK_EVERY = 5.0
+# Renewals start this much later, so that most short leases never wake the background.
+RENEW_AFTER = 0.05
 # How long the end of a program waits for calls that release something, from their first try.
 EXIT_PATIENCE = 0.8
 # How long such a call may delay a program or a task that is being stopped.
@@ -149,23 +150,9 @@ class Core:
         self.numbers, self.waits = Numbers(CHANGES_SPAN), Numbers(WAITS_SPAN)
         self.background = Background(self)
         self.member = random.randrange(len(self.members))
-        # Created by the first call: gunicorn's gevent worker must first patch the locks in it.
-        self._http: Optional[httpx.HTTPTransport] = None
-        self._loops: weakref.WeakKeyDictionary[AbstractEventLoop, httpx.AsyncHTTPTransport]
+        self._http = Batcher(Http(self._headers, self._tls))
+        self._loops: weakref.WeakKeyDictionary[AbstractEventLoop, AsyncBatcher]
         self._loops = weakref.WeakKeyDictionary()
-
-    def _options(self) -> Dict[str, Any]:
-        # No limit is needed: each caller uses at most one connection.
-        limits = httpx.Limits(max_connections=None, max_keepalive_connections=20)
-        return {"verify": self._tls, "limits": limits}
-
-    def _request(self, ask: Ask) -> httpx.Request:
-        times = dict.fromkeys(("read", "write", "pool"), ask.timeout)
-        times["connect"] = min(ask.timeout, CONNECT_TIMEOUT)
-        method, extensions = "POST" if ask.body else "GET", {"timeout": times}
-        return httpx.Request(
-            method, ask.url, headers=self._headers, content=ask.body, extensions=extensions
-        )
 
     # Running steps.
 
@@ -188,7 +175,7 @@ class Core:
             raise
 
     async def run_async(
-        self, steps: Steps[T], call: str = "", http: Optional[httpx.AsyncHTTPTransport] = None
+        self, steps: Steps[T], call: str = "", http: Optional[AsyncBatcher] = None
     ) -> T:
         """Runs steps on the current event loop."""
         http = http or self._async_http()
@@ -213,39 +200,18 @@ class Core:
         if isinstance(step, Pause):
             time.sleep(step.seconds)
             return None
-        try:
-            answer = self._sync_http().handle_request(self._request(step))
-            try:
-                return Answer(answer.status_code, answer.read())
-            finally:
-                answer.close()
-        except httpx.RequestError as error:
-            return _no_answer(error)
+        return self._http.send(step)
 
-    async def _perform_async(self, http: httpx.AsyncHTTPTransport, step: Step) -> object:
+    async def _perform_async(self, http: AsyncBatcher, step: Step) -> object:
         if isinstance(step, Do):
             result = step.call()
             return await result if inspect.isawaitable(result) else result
         if isinstance(step, Pause):
             await asyncio.sleep(step.seconds)
             return None
-        try:
-            answer = await http.handle_async_request(self._request(step))
-            try:
-                return Answer(answer.status_code, await answer.aread())
-            finally:
-                await answer.aclose()
-        except httpx.RequestError as error:
-            return _no_answer(error)
+        return await http.send(step)
 
-    def _sync_http(self) -> httpx.HTTPTransport:
-        # A transport, because a client would log each request, and so each renewal.
-        http = self._http
-        if http is None:
-            http = self._http = httpx.HTTPTransport(**self._options())
-        return http
-
-    def _async_http(self) -> httpx.AsyncHTTPTransport:
+    def _async_http(self) -> AsyncBatcher:
         loop = asyncio.get_running_loop()
         http = self._loops.get(loop)
         if http is None:
@@ -258,8 +224,8 @@ class Core:
             http = self._loops[loop] = self.new_async_http()
         return http
 
-    def new_async_http(self) -> httpx.AsyncHTTPTransport:
-        return httpx.AsyncHTTPTransport(**self._options())
+    def new_async_http(self) -> AsyncBatcher:
+        return AsyncBatcher(AsyncHttp(self._headers, self._tls))
 
     def close(self) -> None:
         """Closes the connections, after the background has released what is left to release."""
@@ -270,13 +236,12 @@ class Core:
         await asyncio.get_running_loop().run_in_executor(None, self.background.end)
         http = self._loops.pop(asyncio.get_running_loop(), None)
         if http is not None:
-            await http.aclose()
+            await http.close()
         self._close_http()
 
     def _close_http(self) -> None:
-        http, self._http = self._http, None
-        if http is not None:
-            http.close()
+        http, self._http = self._http, Batcher(Http(self._headers, self._tls))
+        http.close()
 
     # Calls.
 
@@ -345,10 +310,12 @@ class Core:
                 lease.check()
                 left = min(left, max(lease.left(), 1.0))
             member = self.member
-            reply = reply or (yield Ask(self.members[member] + path, content, min(left, one_try)))
+            if reply is None:
+                limit, joins = min(left, one_try), not tries and may_join(path, body)
+                reply = yield Ask(self.members[member] + path, content, limit, joins)
             tries += 1
             if isinstance(reply, Answer):
-                answer = _json(reply)
+                answer = reply.json()
                 cluster = _cluster(answer)
                 self.cluster = self.cluster or cluster
                 if cluster and self.cluster and cluster != self.cluster:
@@ -403,7 +370,7 @@ class Core:
                 content = b'{"name": "-", "stale": true}'
                 one_try = min(patience, max((until - now()) / left, 0.01))
                 reply = yield Ask(f"{self.members[member]}/v1/locks:get", content, one_try)
-                cluster = _cluster(_json(reply)) if isinstance(reply, Answer) else ""
+                cluster = _cluster(reply.json()) if isinstance(reply, Answer) else ""
                 if cluster:
                     silent.remove(member)
                     votes[cluster] += 1
@@ -503,8 +470,11 @@ class Background:
         # Reentrant: garbage collection of a session ends it, in any thread.
         self._mutex = threading.RLock()
         self._loop: Optional[AbstractEventLoop] = None
-        self._http: Optional[httpx.AsyncHTTPTransport] = None
+        self._http: Optional[AsyncBatcher] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
+        self._new_leases: List[Tuple[Lease, Steps[None]]] = []
+        self._gathers_until = 0.0
+        """Until then, a task that has already been started will renew all `_new_leases`."""
         self._unfinished: Dict[Callable[[], Steps[None]], Optional[float]] = {}
         """Steps for which the end of the program waits, and since when it has waited for them."""
         self.resume: Callable[[], None] = lambda: None
@@ -512,6 +482,18 @@ class Background:
     def spawn(self, steps: Steps[None]) -> None:
         """Runs steps until they end, or until the program ends."""
         self._start(self._run(steps))
+
+    def renew(self, lease: Lease, steps: Steps[None]) -> None:
+        """Runs the steps that renew a lease, unless it ends within a moment. Most leases do, and
+        waking this thread for each of them would cost more than their calls."""
+        if lease.pause() < 2 * RENEW_AFTER:
+            return self.spawn(steps)
+        with self._mutex:
+            if now() >= self._gathers_until:
+                self._gathers_until, self._new_leases = 0, []
+                self._start(self._renew_later(self._new_leases))
+                self._gathers_until = now() + RENEW_AFTER
+            self._new_leases.append((lease, steps))
 
     def finish(self, make: Callable[[], Steps[None]], began: Optional[float] = None) -> None:
         """Runs steps for which the end of the program waits."""
@@ -527,6 +509,15 @@ class Background:
         with contextlib.suppress(Error):
             await core.run_async(steps, http=self._http)
 
+    async def _renew_later(self, leases: List[Tuple[Lease, Steps[None]]]) -> None:
+        await asyncio.sleep(RENEW_AFTER)
+        with self._mutex:
+            if leases is self._new_leases:
+                self._gathers_until, self._new_leases = 0, []
+        for lease, steps in leases:
+            if lease.lost() is None:
+                self._begin(self._run(steps))
+
     async def _finish(self, make: Callable[[], Steps[None]]) -> None:
         await self._run(make())
         self._unfinished.pop(make, None)
@@ -539,13 +530,12 @@ class Background:
                     return work.close()
                 loop = self._loop = _Loop()
                 threading.Thread(target=loop.run, name="tenure", daemon=True).start()
+        loop.call_soon_threadsafe(self._begin, work)
 
-        def begin() -> None:
-            task = loop.create_task(work)
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-        loop.call_soon_threadsafe(begin)
+    def _begin(self, work: Coroutine[Any, Any, None]) -> None:
+        task = asyncio.ensure_future(work)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     def pause(self) -> None:
         """Pauses between two steps, until `resume`. If a process forks during an import, for
@@ -567,6 +557,7 @@ class Background:
         """Waits for the unfinished steps, and stops."""
         with self._mutex:
             loop, self._loop = self._loop, None
+            self._gathers_until, self._new_leases = 0, []
         if loop is None:
             return
         start = now()
@@ -588,7 +579,7 @@ class Background:
         await asyncio.gather(*self._tasks, return_exceptions=True)
         http, self._http = self._http, None
         if http is not None:
-            await http.aclose()
+            await http.close()
 
 
 class _Loop(asyncio.SelectorEventLoop):
@@ -677,21 +668,8 @@ def named(error: Error, call: str) -> None:
         error.args = (str(error.args[0]).replace(_CALL, f"`{call}`", 1),)
 
 
-def _no_answer(error: httpx.RequestError) -> NoAnswer:
-    never = isinstance(error, (httpx.ConnectError, httpx.ConnectTimeout, httpx.PoolTimeout))
-    return NoAnswer(str(error) or type(error).__name__, sent=not never)
-
-
 def _cluster(answer: Optional[Json]) -> str:
     """The id of the cluster that answered, or an empty text."""
     header = answer.get("header") if answer else None
     id = header.get("cluster_id") if isinstance(header, dict) else None
     return id if isinstance(id, str) and id != "0" else ""
-
-
-def _json(answer: Answer) -> Optional[Json]:
-    try:
-        parsed = json.loads(answer.body)
-    except ValueError:
-        return None
-    return parsed if isinstance(parsed, dict) else None

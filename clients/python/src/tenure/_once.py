@@ -69,7 +69,7 @@ class Attempt:
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         self._lease = Lease(f"attempt {self.number} of `{body['key']}`", ttl, sent)
         heartbeats = core.keep(self._lease, "/v1/idempotency:heartbeat", self._name, _ttl)
-        core.background.spawn(heartbeats)
+        core.background.renew(self._lease, heartbeats)
 
     def check(self) -> None:
         """Raises `Lost` if another process may have taken over. Call it before each step that

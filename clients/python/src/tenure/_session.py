@@ -85,11 +85,12 @@ def start_with(
     is created."""
     # We choose the id, so that the session can be ended even if no answer comes.
     id = secrets.randbelow(2**63 - 1) + 1
+    host = socket.gethostname()
     wanted = {
         "id": id,
         "ttl_ms": milliseconds(ttl, "ttl"),
-        "name": name or socket.gethostname(),
-        "metadata": {"host": socket.gethostname(), "pid": str(os.getpid())},
+        "name": name or host,
+        "metadata": {"host": host, "pid": str(os.getpid())},
     }
     operations = [{"session_create": wanted}, *([first(id)] if first else [])]
     # The ttl counts from the first try, even if a later one gets the answer.
@@ -114,7 +115,7 @@ def start_with(
     renewal = {"sessions": [{"id": id, "token": token}]}
     # The background must not refer to the session: that ends when the program drops it.
     check = functools.partial(_check_holdings, core, id, lease, session._holdings)
-    core.background.spawn(core.keep(lease, "/v1/sessions:renew", renewal, renewed, check))
+    core.background.renew(lease, core.keep(lease, "/v1/sessions:renew", renewal, renewed, check))
     session.check()
     return session, others[0] if others else {}
 

@@ -9,8 +9,20 @@ from __future__ import annotations
 
 import functools
 import inspect
+import json
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Callable, Coroutine, Generator, TypeVar, Union, cast
+from typing import (
+    TYPE_CHECKING,
+    Any,
+    Callable,
+    Coroutine,
+    Dict,
+    Generator,
+    Optional,
+    TypeVar,
+    Union,
+    cast,
+)
 
 from ._errors import Invalid
 
@@ -24,42 +36,54 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 
-@dataclass(frozen=True)
+@dataclass
 class Ask:
     """One try of a call to one member."""
 
     url: str
     body: bytes
     timeout: float
+    may_join: bool = False
+    """It may be sent in a batch with other calls."""
 
 
-@dataclass(frozen=True)
+@dataclass
 class Pause:
     seconds: float
 
 
-@dataclass(frozen=True)
+@dataclass
 class Do:
     """A call of the user's function, which may be a coroutine function with `AsyncClient`."""
 
     call: Callable[[], object]
 
 
-@dataclass(frozen=True)
+@dataclass
 class Answer:
     status: int
-    body: bytes
+    body: object
+    """Bytes, or what they were parsed to as part of a batch."""
+
+    def json(self) -> Optional[Dict[str, Any]]:
+        """The body, if it is a JSON object."""
+        try:
+            parsed = json.loads(self.body.decode()) if isinstance(self.body, bytes) else self.body
+        except (ValueError, RecursionError):
+            return None
+        return parsed if isinstance(parsed, dict) else None
 
 
-@dataclass(frozen=True)
+@dataclass
 class NoAnswer:
     why: str
     sent: bool
     """The member may have received the request."""
 
 
+Reply = Union[Answer, NoAnswer]
 Step = Union[Ask, Pause, Do]
-# An `Ask` results in an `Answer` or a `NoAnswer`, and a `Do` in what the function returns.
+# An `Ask` results in a `Reply`, and a `Do` in what the function returns.
 Steps = Generator[Step, object, T]
 
 

@@ -15,8 +15,6 @@ import sys
 from dataclasses import dataclass, field
 from typing import Any, AsyncIterator, Iterable, Iterator, List, Optional, Protocol, Tuple
 
-from anyio import from_thread  # httpx and Starlette are built on it.
-
 from ._content import Field, fingerprint
 from ._once import RESULT_BYTES_MAX
 
@@ -298,14 +296,16 @@ class InThread:
     """For handlers that FastAPI calls in a thread: the request belongs to its event loop."""
 
     def __init__(self, web: Web) -> None:
-        self._web = web
+        from anyio import from_thread  # Starlette is built on it.
+
+        self._web, self._run = web, from_thread.run
         self.native, self.answer, self.status_of = web.native, web.answer, web.status_of
 
     def read_request(self) -> Any:
-        return from_thread.run(self._web.read_request)
+        return self._run(self._web.read_request)
 
     def read_response(self, result: Any) -> Any:
-        return from_thread.run(self._web.read_response, result)
+        return self._run(self._web.read_response, result)
 
 
 def _bytes(chunk: Any) -> bytes:

@@ -1,0 +1,449 @@
+"""HTTP/1.1 over the standard library, for threads and for asyncio.
+
+A call needs little of HTTP: one request and one answer, on a connection that stays open. General
+libraries spend several times as much processor time on that as all the rest of a call.
+
+Each request has a connection to itself, so it never waits behind another one. Nothing is retried
+here: a failure becomes a `NoAnswer`, which says whether the member may have received the request.
+The timeout limits how long the member may be silent, so a large value can take longer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import functools
+import ipaddress
+import re
+import select
+import socket
+import ssl
+from collections import defaultdict, deque
+from typing import (
+    Any,
+    Coroutine,
+    DefaultDict,
+    Deque,
+    Generator,
+    Generic,
+    Mapping,
+    NamedTuple,
+    Optional,
+    Tuple,
+    TypeVar,
+    Union,
+    cast,
+)
+from urllib.parse import quote, urlsplit
+
+from ._lease import now
+from ._steps import Answer, Ask, NoAnswer, Reply
+
+T = TypeVar("T")
+
+CONNECT_TIMEOUT = 1.0
+# Routers forget idle connections without notice, so older ones are not used again.
+IDLE_SECONDS = 5.0
+# For each member. Connections in use need no limit: each caller has at most one.
+IDLE_MAX = 64
+HEAD_BYTES_MAX = 64 << 10
+BODY_BYTES_MAX = 256 << 20
+
+_STATUS = re.compile(rb"http/1\.([01]) ([1-9]\d\d)(?: |\r|$)")
+_FRAMING = re.compile(rb"\r\n(content-length|transfer-encoding|connection):([^\r]*)")
+_CHUNK = re.compile(rb"([0-9a-fA-F]{1,16})[ \t]*(?:;|$)")
+
+
+class Origin(NamedTuple):
+    """The address of a member."""
+
+    host: str
+    port: int
+    is_secure: bool
+
+
+@functools.lru_cache(maxsize=256)
+def locate(url: str) -> Tuple[Origin, bytes, bytes]:
+    """Returns the member, the `host` header and the escaped path. Raises `ValueError`."""
+    parts = urlsplit(url)
+    if not parts.hostname or parts.port is None:
+        raise ValueError("the host or the port is missing")
+    host = parts.hostname.encode("idna").decode()
+    authority = f"[{host}]:{parts.port}" if ":" in host else f"{host}:{parts.port}"
+    path = quote("/" + "".join(url.split("/", 3)[3:]), safe="!$%&'()*+,/:;=?@[]")
+    return Origin(host, parts.port, parts.scheme == "https"), authority.encode(), path.encode()
+
+
+class BadAnswer(OSError):
+    """The bytes from the server are not a complete HTTP answer."""
+
+
+Reading = Generator[None, bytes, T]
+
+
+class Parser:
+    """Reads one answer from the bytes of a connection. It does no I/O."""
+
+    def __init__(self) -> None:
+        self.keeps_alive = False
+        """The answer is complete, and the connection can carry another request."""
+        self._buffer = bytearray()
+        self._reading = self._answer()
+        next(self._reading)
+
+    def feed(self, data: bytes) -> Optional[Answer]:
+        """Returns the answer once it is complete. Empty `data` is the end of the connection."""
+        try:
+            self._reading.send(data)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+        return None
+
+    def _answer(self) -> Reading[Answer]:
+        status = 100
+        while status < 200:  # Interim answers precede the real one.
+            head = (yield from self._until(b"\r\n\r\n")).lower()
+            first = _STATUS.match(head)
+            if first is None:
+                raise BadAnswer("the answer is not HTTP/1.1")
+            status, closes = int(first[2]), first[1] == b"0"
+        length, is_chunked = None, False
+        for name, value in _FRAMING.findall(head):
+            value = value.strip()
+            if name == b"connection":
+                closes = closes or b"close" in value
+            elif name == b"transfer-encoding":
+                if value != b"chunked":
+                    raise BadAnswer("the answer has an unknown transfer-encoding")
+                is_chunked = True
+            elif value.isdigit() and len(value) < 20 and length in (None, int(value)):
+                length = int(value)
+            else:
+                raise BadAnswer("the answer has an invalid content-length")
+        if status in (204, 304):
+            body = b""
+        elif is_chunked:
+            body = yield from self._chunks()
+        elif length is not None:
+            _check_size(length)
+            body = yield from self._exactly(length)
+        else:
+            while data := (yield):
+                self._buffer += data
+                _check_size(len(self._buffer))
+            return Answer(status, bytes(self._buffer))
+        # Surplus bytes would be mistaken for the answer to the next request.
+        self.keeps_alive = not closes and not self._buffer
+        return Answer(status, body)
+
+    def _chunks(self) -> Reading[bytes]:
+        body = bytearray()
+        while True:
+            found = _CHUNK.match((yield from self._until(b"\r\n")))
+            if found is None:
+                raise BadAnswer("the answer has an invalid chunk")
+            size = int(found[1], 16)
+            if size == 0:
+                break
+            _check_size(len(body) + size)
+            body += yield from self._exactly(size)
+            if (yield from self._exactly(2)) != b"\r\n":
+                raise BadAnswer("the answer has an invalid chunk")
+        while (yield from self._until(b"\r\n")):
+            pass  # Trailers.
+        return bytes(body)
+
+    def _until(self, mark: bytes) -> Reading[bytes]:
+        while (at := self._buffer.find(mark, 0, HEAD_BYTES_MAX)) < 0:
+            if len(self._buffer) >= HEAD_BYTES_MAX:
+                raise BadAnswer("the headers of the answer are too large")
+            self._add((yield))
+        taken = bytes(self._buffer[:at])
+        del self._buffer[: at + len(mark)]
+        return taken
+
+    def _exactly(self, size: int) -> Reading[bytes]:
+        while len(self._buffer) < size:
+            self._add((yield))
+        taken = bytes(self._buffer[:size])
+        del self._buffer[:size]
+        return taken
+
+    def _add(self, data: bytes) -> None:
+        if not data:
+            raise BadAnswer("the server closed the connection without a complete answer")
+        self._buffer += data
+
+
+def _check_size(size: int) -> None:
+    if size > BODY_BYTES_MAX:
+        raise BadAnswer(f"the answer is larger than {BODY_BYTES_MAX >> 20} MiB")
+
+
+C = TypeVar("C", socket.socket, "Connection")
+
+
+class Pool(Generic[C]):
+    """The idle connections. It has no mutex, which a fork or a signal could find locked: each
+    operation of a deque is atomic."""
+
+    def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext) -> None:
+        self._headers = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
+        self._tls = tls
+        self._idle: DefaultDict[Origin, Deque[Tuple[C, float]]] = defaultdict(deque)
+        self._is_closed = False
+
+    def _request(self, ask: Ask) -> bytes:
+        _, host, path = locate(ask.url)
+        if not ask.body:
+            return b"GET %b HTTP/1.1\r\nhost: %b\r\n%b\r\n" % (path, host, self._headers)
+        form = b"POST %b HTTP/1.1\r\nhost: %b\r\n%bcontent-length: %d\r\n\r\n%b"
+        return form % (path, host, self._headers, len(ask.body), ask.body)
+
+    def _take(self, origin: Origin) -> Optional[C]:
+        """Returns an idle connection that the member has not closed. A request on a closed one
+        would have an unknown outcome."""
+        idle = self._idle[origin]
+        while True:
+            try:
+                connection, since = idle.pop()
+            except IndexError:
+                return None
+            if now() - since < IDLE_SECONDS and _is_quiet(connection.fileno()):
+                return connection
+            connection.close()
+
+    def put_back(self, origin: Origin, connection: C) -> None:
+        idle, time = self._idle[origin], now()
+        idle.append((connection, time))
+        try:
+            while self._is_closed or len(idle) > IDLE_MAX or time - idle[0][1] >= IDLE_SECONDS:
+                idle.popleft()[0].close()
+        except IndexError:
+            pass
+
+    def close(self) -> None:
+        """Closes the idle connections, and the others when their requests end."""
+        self._is_closed = True
+        for idle in list(self._idle.values()):
+            with contextlib.suppress(IndexError):
+                while True:
+                    idle.pop()[0].close()
+
+
+def _is_quiet(descriptor: int) -> bool:
+    if descriptor < 0:
+        return False
+    if not hasattr(select, "poll"):  # Windows. Elsewhere, `select` fails above 1023 descriptors.
+        return not select.select([descriptor], [], [], 0)[0]
+    poll = select.poll()
+    poll.register(descriptor, select.POLLIN)
+    return not poll.poll(0)
+
+
+def _no_answer(error: BaseException, sent: bool) -> NoAnswer:
+    return NoAnswer(str(error) or type(error).__name__, sent)
+
+
+class Http(Pool[socket.socket]):
+    """Sends requests in the threads of their callers."""
+
+    def send(self, ask: Ask) -> Reply:
+        connection = self.connect(locate(ask.url)[0], ask.timeout)
+        return connection if isinstance(connection, NoAnswer) else self.send_on(connection, ask)
+
+    def send_on(self, connection: socket.socket, ask: Ask) -> Reply:
+        is_reusable = False
+        try:
+            connection.settimeout(ask.timeout)
+            is_written, parser = _write(connection, self._request(ask)), Parser()
+            while (answer := parser.feed(connection.recv(65536))) is None:
+                pass
+            is_reusable = is_written and parser.keeps_alive
+            return answer
+        except OSError as error:
+            return _no_answer(error, sent=True)
+        finally:
+            if is_reusable:
+                self.put_back(locate(ask.url)[0], connection)
+            else:
+                connection.close()
+
+    def connect(self, origin: Origin, timeout: float) -> Union[socket.socket, NoAnswer]:
+        """Returns an idle or a new connection, for `send_on`."""
+        try:
+            return self._take(origin) or self._open(origin, timeout)
+        except OSError as error:
+            return _no_answer(error, sent=False)
+
+    def _open(self, origin: Origin, timeout: float) -> socket.socket:
+        connection = socket.create_connection(origin[:2], min(timeout, CONNECT_TIMEOUT))
+        try:
+            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+            if origin.is_secure:
+                return self._tls.wrap_socket(connection, server_hostname=origin.host)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+def _write(connection: socket.socket, request: bytes) -> bool:
+    """Returns false if the server stopped reading. It may still have answered, for example that the
+    request is too large."""
+    rest = memoryview(request)
+    try:
+        while rest:
+            # In pieces, because with TLS the timeout applies to all that one `send` gets.
+            rest = rest[connection.send(rest[:65536]) :]
+    except socket.timeout:
+        raise
+    except OSError:
+        return False
+    return True
+
+
+class Connection(asyncio.Protocol):
+    """A connection of an event loop."""
+
+    def __init__(self) -> None:
+        self._transport: Optional[asyncio.Transport] = None
+        self._reply: Optional[asyncio.Future[Reply]] = None
+        self._received = 0
+        self.is_reusable = False
+
+    async def exchange(self, request: bytes, timeout: float) -> Reply:
+        transport, loop = self._transport, asyncio.get_running_loop()
+        self.is_reusable = False
+        if transport is None:
+            return NoAnswer("the server closed the connection", sent=False)
+
+        def progress() -> Tuple[int, int]:
+            return self._received, transport.get_write_buffer_size()
+
+        def check(before: Tuple[int, int]) -> None:
+            if self._transport is None or progress() == before:
+                self._end(NoAnswer("timed out", sent=True))
+            else:
+                self._timer = loop.call_later(timeout, check, progress())
+
+        self._parser, self._reply = Parser(), loop.create_future()
+        transport.write(request)
+        self._timer = loop.call_later(timeout, check, progress())
+        try:
+            return await self._reply
+        finally:
+            self._timer.cancel()
+
+    def _end(self, reply: Reply) -> None:
+        if self._reply is not None and not self._reply.done():
+            self._reply.set_result(reply)
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._transport = cast(asyncio.Transport, transport)
+        self._descriptor: int = transport.get_extra_info("socket").fileno()
+
+    def data_received(self, data: bytes) -> None:
+        if self._reply is None or self._reply.done():
+            return self.close()  # These bytes belong to no request.
+        self._received += len(data)
+        try:
+            answer = self._parser.feed(data)
+        except BadAnswer as error:
+            return self._end(_no_answer(error, sent=True))
+        if answer is not None:
+            is_written = self._transport is not None and not self._transport.get_write_buffer_size()
+            self.is_reusable = is_written and self._parser.keeps_alive
+            self._end(answer)
+
+    def eof_received(self) -> None:
+        self.data_received(b"")
+
+    def connection_lost(self, error: Optional[Exception]) -> None:
+        self._transport = None
+        if error is not None:
+            self._end(_no_answer(error, sent=True))
+        self.data_received(b"")
+
+    def fileno(self) -> int:
+        return -1 if self._transport is None or self._transport.is_closing() else self._descriptor
+
+    def close(self) -> None:
+        transport, self._transport = self._transport, None
+        if transport is not None:
+            transport.abort()
+
+
+class AsyncHttp(Pool[Connection]):
+    """Sends the requests of one event loop."""
+
+    async def send(self, ask: Ask) -> Reply:
+        connection = await self.connect(locate(ask.url)[0], ask.timeout)
+        if isinstance(connection, NoAnswer):
+            return connection
+        return await self.send_on(connection, ask)
+
+    async def send_on(self, connection: Connection, ask: Ask) -> Reply:
+        try:
+            return await connection.exchange(self._request(ask), ask.timeout)
+        finally:
+            if connection.is_reusable:
+                self.put_back(locate(ask.url)[0], connection)
+            else:
+                connection.close()
+
+    async def connect(self, origin: Origin, timeout: float) -> Union[Connection, NoAnswer]:
+        """Returns an idle or a new connection, for `send_on` or `put_back`."""
+        connection = self._take(origin)
+        if connection is not None:
+            return connection
+        loop, timeout = asyncio.get_running_loop(), min(timeout, CONNECT_TIMEOUT)
+        failure = OSError("the host has no address")
+        try:
+            addresses = [origin.host]
+            if not _is_address(origin.host):
+                lookup = loop.getaddrinfo(origin.host, origin.port, type=socket.SOCK_STREAM)
+                addresses = [str(one[4][0]) for one in await _within(timeout, lookup)]
+        except OSError as error:
+            return _no_answer(error, sent=False)
+        for address in addresses:
+            try:
+                return await self._open(origin, address, timeout)
+            except OSError as error:
+                failure = error
+        return _no_answer(failure, sent=False)
+
+    async def _open(self, origin: Origin, address: str, timeout: float) -> Connection:
+        loop, connection = asyncio.get_running_loop(), Connection()
+        tls, name = (self._tls, origin.host) if origin.is_secure else (None, None)
+        opening = loop.create_connection(
+            lambda: connection, address, origin.port, ssl=tls, server_hostname=name
+        )
+        try:
+            # The handshake of TLS gets as much time as that of TCP.
+            await _within(timeout * 2 if tls else timeout, opening)
+        except BaseException:
+            connection.close()
+            raise
+        return connection
+
+
+def _is_address(host: str) -> bool:
+    try:
+        ipaddress.ip_address(host)
+    except ValueError:
+        return False
+    return True
+
+
+async def _within(timeout: float, work: Coroutine[Any, Any, T]) -> T:
+    """Like `asyncio.wait_for`, which can lose a cancellation before Python 3.12."""
+    task = asyncio.ensure_future(work)
+    # Marks a failure as seen, or asyncio would log it after the caller has left.
+    task.add_done_callback(lambda _: task.cancelled() or task.exception())
+    try:
+        if not (await asyncio.wait([task], timeout=timeout))[0]:
+            raise TimeoutError("timed out")
+        return task.result()
+    finally:
+        task.cancel()

@@ -1,0 +1,428 @@
+"""HTTP and batches, against servers that follow a script."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import json
+import select
+import socket
+import sys
+import threading
+from concurrent.futures import Future, ThreadPoolExecutor
+from typing import Any, Awaitable, Callable, Iterator, List, Optional, Tuple
+
+import pytest
+import tenure
+from conftest import SOON, Server, until
+from tenure import _batch, _http
+from tenure._batch import CALLS_MAX, may_join
+from tenure._core import Json
+from tenure._http import BadAnswer, Parser
+from tenure._steps import Answer, Ask, NoAnswer, Reply
+
+OK = b"HTTP/1.1 200 OK\r\n"
+CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
+HELLO = OK + b"Content-Length: 5\r\n\r\nhello"
+# A third of it is the limit of one try, which must not run out on a busy machine.
+TIMEOUT = 3 * SOON
+
+
+@pytest.fixture(autouse=True)
+def patience(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_http, "CONNECT_TIMEOUT", SOON)
+    monkeypatch.setattr(_http, "IDLE_SECONDS", 10 * SOON)
+
+
+def parse(data: bytes, step: int) -> Tuple[Optional[Answer], bool]:
+    parser = Parser()
+    for piece in [data[at : at + step] for at in range(0, len(data), step)] + [b""]:
+        if answer := parser.feed(piece):
+            break
+    return answer, parser.keeps_alive
+
+
+@pytest.mark.parametrize(
+    ("data", "keeps_alive"),
+    [
+        (HELLO, True),
+        (b"HTTP/1.1 100 Continue\r\n\r\n" + HELLO, True),
+        (CHUNKED + b"2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nTrailer: 1\r\n\r\n", True),
+        (OK + b"Connection: Close\r\nContent-Length: 5\r\n\r\nhello", False),
+        (HELLO.replace(b"1.1", b"1.0"), False),
+        (OK + b"\r\nhello", False),
+    ],
+)
+def test_an_answer_may_arrive_in_any_pieces(data: bytes, keeps_alive: bool) -> None:
+    for step in range(1, len(data) + 1):
+        assert parse(data, step) == (Answer(200, b"hello"), keeps_alive)
+
+
+@pytest.mark.parametrize("data", [HELLO, CHUNKED + b"5\r\nhello\r\n0\r\n\r\n"])
+def test_a_part_of_an_answer_is_not_an_answer(data: bytes) -> None:
+    for end in range(len(data)):
+        with pytest.raises(BadAnswer, match="closed"):
+            parse(data[:end], 7)
+
+
+@pytest.mark.parametrize(
+    ("data", "why"),
+    [
+        (b"SSH-2.0-OpenSSH\r\n\r\n", "not HTTP"),
+        (OK + b"Content-Length: -1\r\n\r\n", "content-length"),
+        (OK + b"Content-Length: 1\r\nContent-Length: 2\r\n\r\nab", "content-length"),
+        (OK + b"Transfer-Encoding: gzip\r\n\r\n", "transfer-encoding"),
+        (CHUNKED + b"-1\r\n", "chunk"),
+        (CHUNKED + b"1\r\nabc\r\n", "chunk"),
+        (OK + b"Padding: 1\r\n" * 100, "too large"),
+        (OK + b"Content-Length: 1001\r\n\r\n", "larger"),
+        (CHUNKED + b"1\r\na\r\n" * 1001, "larger"),
+        (OK + b"\r\n" + b"a" * 2000, "larger"),
+    ],
+    ids=lambda value: value if isinstance(value, str) else "",
+)
+def test_garbage_is_refused(data: bytes, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_http, "HEAD_BYTES_MAX", 1000)
+    monkeypatch.setattr(_http, "BODY_BYTES_MAX", 1000)
+    with pytest.raises(BadAnswer, match=why):
+        parse(data, 100)
+
+
+class Scripted:
+    """A server whose `answer` returns the bytes to send for a path and a body. It closes the
+    connection if they end with `CLOSE`."""
+
+    CLOSE = b"<close>"
+
+    def __init__(self) -> None:
+        self.answer: Callable[[str, Json], bytes] = lambda path, body: HELLO
+        self.requests: List[Tuple[str, Json]] = []
+        self.connections: List[socket.socket] = []
+        self.listener = socket.create_server(("127.0.0.1", 0))
+        self.url = f"http://127.0.0.1:{self.listener.getsockname()[1]}"
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    @property
+    def paths(self) -> List[str]:
+        return [path for path, _ in self.requests]
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError), self.listener:
+            while True:
+                self.connections.append(self.listener.accept()[0])
+                threading.Thread(
+                    target=self._serve, args=self.connections[-1:], daemon=True
+                ).start()
+
+    def _serve(self, connection: socket.socket) -> None:
+        with contextlib.suppress(OSError), connection, connection.makefile("rb") as stream:
+            while first := stream.readline():
+                length = 0
+                while line := stream.readline().strip():
+                    if line.startswith(b"content-length:"):
+                        length = int(line.split(b":")[1])
+                request = first.split()[1].decode(), json.loads(stream.read(length) or "{}")
+                self.requests.append(request)
+                answer = self.answer(*request)
+                connection.sendall(answer.removesuffix(self.CLOSE))
+                if answer.endswith(self.CLOSE):
+                    return
+
+
+@pytest.fixture
+def scripted() -> Iterator[Scripted]:
+    server = Scripted()
+    yield server
+    with contextlib.suppress(OSError):
+        server.listener.shutdown(socket.SHUT_RDWR)
+
+
+class Sender:
+    """Sends single tries. Its event loop does not run between them, as if it were blocked."""
+
+    def __init__(self, url: str, is_async: bool) -> None:
+        self.url, self.core = url, tenure.Client(url)._core
+        self.loop = asyncio.new_event_loop() if is_async else None
+        self.pool: Any = (self.core.new_async_http() if is_async else self.core._http)._http
+
+    def __call__(self, path: str = "/", timeout: float = SOON) -> Reply:
+        reply = self.pool.send(Ask(self.url + path, b"{}", timeout))
+        return self.loop.run_until_complete(reply) if self.loop else reply  # type: ignore[no-any-return]
+
+
+@pytest.fixture(params=["threads", "asyncio"])
+def send(scripted: Scripted, request: pytest.FixtureRequest) -> Iterator[Sender]:
+    sender = Sender(scripted.url, request.param == "asyncio")
+    yield sender
+    sender.pool.close()
+    if sender.loop:
+        sender.loop.run_until_complete(asyncio.sleep(0))
+        sender.loop.close()
+
+
+def test_a_connection_is_used_until_the_server_closes_it(scripted: Scripted, send: Sender) -> None:
+    assert [send(), send()] == [Answer(200, b"hello")] * 2
+    [connection] = scripted.connections
+    [[(idle, _)]] = send.pool._idle.values()
+    connection.shutdown(socket.SHUT_RDWR)
+    assert select.select([idle], [], [], SOON)[0]
+    assert send() == Answer(200, b"hello")
+
+
+def test_surplus_bytes_are_not_the_next_answer(scripted: Scripted, send: Sender) -> None:
+    scripted.answer = lambda path, body: HELLO + HELLO.replace(b"hello", b"stale")
+    assert [send(), send()] == [Answer(200, b"hello")] * 2
+
+
+def test_an_answer_may_end_with_its_connection(scripted: Scripted, send: Sender) -> None:
+    scripted.answer = lambda path, body: OK + b"\r\n" + b"a" * 500_000 + Scripted.CLOSE
+    assert send() == Answer(200, b"a" * 500_000)
+
+
+@pytest.mark.parametrize("answer", [Scripted.CLOSE, HELLO[:-1] + Scripted.CLOSE, b"what?\r\n\r\n"])
+def test_without_an_answer_it_may_have_arrived(
+    scripted: Scripted, send: Sender, answer: bytes
+) -> None:
+    scripted.answer = lambda path, body: answer if path == "/bad" else HELLO
+    reply = send("/bad")
+    assert isinstance(reply, NoAnswer) and reply.sent
+    assert send() == Answer(200, b"hello")
+
+
+def test_a_connection_that_timed_out_is_not_used_again(scripted: Scripted, send: Sender) -> None:
+    scripted.answer = lambda path, body: b"" if path == "/silent" else HELLO
+    send()
+    assert send("/silent", timeout=0.05) == NoAnswer("timed out", sent=True)
+    assert send() == Answer(200, b"hello")
+    assert len(scripted.connections) == 2
+
+
+def test_without_a_connection_nothing_was_sent(send: Sender) -> None:
+    send.url = "http://127.0.0.1:1"
+    reply = send()
+    assert isinstance(reply, NoAnswer) and not reply.sent
+
+
+def test_a_name_cannot_add_headers(scripted: Scripted, send: Sender) -> None:
+    send("/v1/queues/a b\r\né?x=%20")
+    assert scripted.paths == ["/v1/queues/a%20b%0D%0A%C3%A9?x=%20"]
+
+
+# Batches.
+
+
+def http(status: int, body: object) -> bytes:
+    text = json.dumps(body).encode()
+    return b"HTTP/1.1 %d \r\ncontent-length: %d\r\n\r\n%b" % (status, len(text), text)
+
+
+def member(path: str, body: Json) -> bytes:
+    """Answers each `add` with its own `by`."""
+
+    def added(body: Json) -> Json:
+        return {"header": {}, "counter": {"value": body["delta"]}}
+
+    if path != "/v1/batch":
+        return http(200, added(body))
+    answers = [{"status": 200, "body": added(call["body"])} for call in body["calls"]]
+    return http(200, {"answers": answers})
+
+
+def run(address: str, test: Callable[[tenure.AsyncClient], Awaitable[None]]) -> None:
+    async def main() -> None:
+        async with tenure.AsyncClient(address, timeout=TIMEOUT) as client:
+            await test(client)
+
+    asyncio.run(main())
+
+
+async def add_together(client: tenure.AsyncClient, count: int = 3) -> None:
+    assert await asyncio.gather(*(client.add("a", by) for by in range(count))) == [*range(count)]
+
+
+def test_each_call_of_a_batch_has_its_own_answer(server: Server, name: str) -> None:
+    async def test(client: tenure.AsyncClient) -> None:
+        await client.put(name, "old")
+        calls = [client.get(name), client.get(f"{name}-2"), client.add(name, 7)]
+        old, missing, added, conflict = await asyncio.gather(
+            *calls, client.put(name, "new", if_version=0), return_exceptions=True
+        )
+        assert isinstance(old, tenure.Record) and (old.text, missing, added) == ("old", None, 7)
+        assert isinstance(conflict, tenure.Conflict)
+        assert not client._core._async_http()._unsupported
+        # The server cannot parse this key, which must not affect the other call.
+        invalid, added = await asyncio.gather(
+            client.put("\ud800", ""), client.add(name), return_exceptions=True
+        )
+        assert isinstance(invalid, tenure.Refused) and added == 8
+
+    run(server.address, test)
+
+
+def test_calls_of_one_turn_share_requests_within_the_limits(scripted: Scripted) -> None:
+    async def test(client: tenure.AsyncClient) -> None:
+        await add_together(client, 1)
+        await asyncio.gather(client.add("a" * 10_000), client.add("b" * 10_000))
+        assert scripted.paths == ["/v1/counters:add"] * 3
+        await add_together(client, CALLS_MAX + 2)
+        assert sorted(len(body["calls"]) for _, body in scripted.requests[3:]) == [2, CALLS_MAX]
+
+    scripted.answer = member
+    run(scripted.url, test)
+
+
+def test_waits_and_renewals_go_alone() -> None:
+    assert may_join("/v1/locks:acquire", {"name": "a"})
+    assert not may_join("/v1/locks:acquire", {"wait_ms": 1})
+    assert not may_join("/v1/locks:acquire", {"forever": True})
+    for call in ("sessions:renew", "idempotency:heartbeat", "queues:heartbeat", "watch:poll"):
+        assert not may_join(f"/v1/{call}", {})
+
+
+@pytest.mark.parametrize(
+    "instead",
+    [
+        Scripted.CLOSE,
+        http(502, "a proxy"),
+        http(200, {"answers": []}),
+        http(429, {"code": "RATE_LIMITED"}),
+    ],
+)
+def test_after_a_failed_batch_each_call_is_sent_with_the_same_id(
+    scripted: Scripted, instead: bytes
+) -> None:
+    scripted.answer = lambda path, body: instead if path == "/v1/batch" else member(path, body)
+    run(scripted.url, add_together)
+    batch, *alone = (body for _, body in scripted.requests)
+    assert [call["body"] for call in batch["calls"]] == sorted(alone, key=lambda one: one["delta"])
+
+
+@pytest.mark.parametrize("instead", [Scripted.CLOSE, http(504, "a proxy")])
+def test_the_calls_of_an_unanswered_batch_may_have_happened(
+    scripted: Scripted, instead: bytes
+) -> None:
+    async def test(client: tenure.AsyncClient) -> None:
+        for error in await asyncio.gather(client.add("a"), client.add("b"), return_exceptions=True):
+            assert isinstance(error, tenure.TooMuch) and error.outcome == "unknown"
+
+    full = http(429, {"code": "RATE_LIMITED", "outcome": "not_applied"})
+    scripted.answer = lambda path, body: instead if path == "/v1/batch" else full
+    run(scripted.url, test)
+
+
+def test_a_member_without_batches_is_asked_only_once(scripted: Scripted) -> None:
+    async def test(client: tenure.AsyncClient) -> None:
+        await add_together(client)
+        await add_together(client)
+
+    unknown = http(404, {"code": "NOT_FOUND"})
+    scripted.answer = lambda path, body: unknown if path == "/v1/batch" else member(path, body)
+    run(scripted.url, test)
+    assert scripted.paths.count("/v1/batch") == 1
+
+
+@pytest.mark.parametrize("turns", [1, 2])
+def test_a_call_that_is_cancelled_in_time_is_never_sent(scripted: Scripted, turns: int) -> None:
+    """The first caller is the one that starts the batch."""
+
+    async def test(client: tenure.AsyncClient) -> None:
+        first, *others = (asyncio.ensure_future(client.add("a", by)) for by in range(3))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        first.cancel()
+        assert await asyncio.gather(*others) == [1, 2]
+
+    scripted.answer = member
+    run(scripted.url, test)
+    [(_, batch)] = scripted.requests
+    assert [call["body"]["delta"] for call in batch["calls"]] == [1, 2]
+
+
+def test_a_slow_batch_delays_neither_a_cancellation_nor_later_calls(scripted: Scripted) -> None:
+    arrived, released = threading.Event(), threading.Event()
+
+    def slow_at_first(path: str, body: Json) -> bytes:
+        if not arrived.is_set():
+            arrived.set()
+            released.wait(TIMEOUT)
+        return member(path, body)
+
+    async def test(client: tenure.AsyncClient) -> None:
+        first, second = (asyncio.ensure_future(client.add("a", by)) for by in (1, 2))
+        assert await asyncio.get_running_loop().run_in_executor(None, arrived.wait, SOON)
+        first.cancel()
+        await asyncio.wait([first])
+        await add_together(client)
+        assert first.cancelled() and not second.done()
+        released.set()
+        assert await second == 2
+
+    scripted.answer = slow_at_first
+    run(scripted.url, test)
+    assert scripted.paths == ["/v1/batch"] * 2
+
+
+class Busy:
+    """A client for threads whose only place for a request is taken, until `released` is set."""
+
+    def __init__(self, scripted: Scripted) -> None:
+        self.client = tenure.Client(scripted.url, timeout=TIMEOUT)
+        self.threads, self.released = ThreadPoolExecutor(4), threading.Event()
+        self.batch: Callable[[str, Json], bytes] = member
+        scripted.answer = self._answer
+        self.slow = self.threads.submit(self.client.add, "slow")
+        until(lambda: scripted.requests, "the first request")
+
+    def _answer(self, path: str, body: Json) -> bytes:
+        if body.get("name") == "slow":
+            self.released.wait(TIMEOUT)
+        return (self.batch if path == "/v1/batch" else member)(path, body)
+
+    def gather(self) -> List[Future[int]]:
+        """Starts three calls that form a batch, one after another."""
+        gathering, calls = self.client._core._http._gathering, []
+        for by in range(3):
+            calls.append(self.threads.submit(self.client.add, "a", by))
+            until(lambda: [*map(len, list(gathering.values()))] == [len(calls)], "the call")
+        return calls
+
+
+@pytest.fixture
+def busy(scripted: Scripted, monkeypatch: pytest.MonkeyPatch) -> Iterator[Busy]:
+    monkeypatch.setattr(_batch, "FLYING_MAX", 1)
+    monkeypatch.setattr(_batch, "GATHER_SECONDS", TIMEOUT)
+    busy = Busy(scripted)
+    batcher = busy.client._core._http
+    with busy.client, busy.threads:
+        yield busy
+        busy.released.set()
+    assert not (batcher._flying or batcher._queued or batcher._gathering)
+
+
+@pytest.mark.parametrize("instead", [None, Scripted.CLOSE, http(404, {"code": "NOT_FOUND"})])
+def test_threads_gather_behind_a_request(
+    scripted: Scripted, busy: Busy, instead: Optional[bytes]
+) -> None:
+    busy.batch = lambda path, body: instead or member(path, body)
+    calls = busy.gather()
+    busy.released.set()
+    assert [call.result(SOON) for call in calls] == [0, 1, 2]
+    assert scripted.paths[1:] == ["/v1/batch"] + ["/v1/counters:add"] * (3 if instead else 0)
+
+
+def test_threads_do_not_wait_long_for_a_slow_request(
+    busy: Busy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_batch, "GATHER_SECONDS", 0.001)
+    assert busy.client.add("a", 7) == 7
+    assert not busy.slow.done()
+
+
+def test_the_others_retry_if_the_thread_that_sends_is_interrupted(
+    busy: Busy, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(_batch, "_split", lambda reply, count: sys.exit())
+    first, *others = busy.gather()
+    busy.released.set()
+    assert isinstance(first.exception(SOON), SystemExit)
+    assert [call.result(SOON) for call in others] == [1, 2]
