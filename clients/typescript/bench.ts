@@ -1,8 +1,9 @@
-// Compares puts and gets of 256 bytes with those of ioredis.
+// Compares this client with ioredis: puts and gets of 256 bytes, locks, and work that runs once.
 //
 // Each of N callers makes one call after the other, with its own key. As in a web service, all of
 // them share one client. The results of each kind of call are printed as one line of JSON.
 
+import { randomUUID } from "node:crypto";
 import { parseArgs } from "node:util";
 
 import { Redis } from "ioredis";
@@ -40,11 +41,29 @@ async function measure(peer: string, work: string, call: (key: string) => Promis
   console.log(JSON.stringify({ peer, work, clients, per_second, p50_ms, p99_ms }));
 }
 
+const RELEASE = 'if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) end return 0';
+
+async function redisLock(key: string, release: string): Promise<void> {
+  const owner = randomUUID();
+  if (!(await redis.set(key, owner, "PX", 15_000, "NX"))) throw new Error(`${key} is held`);
+  await redis.evalsha(release, 1, key, owner);
+}
+
+async function redisOnce(key: string): Promise<void> {
+  if (!(await redis.set(key, "running", "PX", 15_000, "NX"))) throw new Error(`${key} is not new`);
+  await redis.set(key, "done", "EX", 30 * 86_400);
+}
+
 try {
+  const release = (await redis.script("LOAD", RELEASE)) as string;
   await measure("tenure", "put", (key) => tenure.put(key, value));
   await measure("redis", "put", (key) => redis.set(key, value));
   await measure("tenure", "get", (key) => tenure.get(key));
   await measure("redis", "get", (key) => redis.get(key));
+  await measure("tenure", "lock", (key) => tenure.lock(`lock/${key}`, { ttl: "15s" }, () => {}));
+  await measure("redis", "lock", (key) => redisLock(`lock/${key}`, release));
+  await measure("tenure", "once", () => tenure.once({ bench: randomUUID() }, () => "done"));
+  await measure("redis", "once", () => redisOnce(`bench=${randomUUID()}`));
   process.exit();
 } catch (error) {
   console.error(String(error));

@@ -50,7 +50,7 @@ export async function begin(
   waitMs: number,
   signal?: AbortSignal,
 ): Promise<Attempt | Replay> {
-  const until = bootTime() + waitMs;
+  const until = waitMs > 0 ? bootTime() + waitMs : 0;
   for (;;) {
     const sent = notAfterNow();
     const begun = await beginOnce(calls, name, settings, signal);
@@ -69,7 +69,7 @@ export async function begin(
 async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?: AbortSignal): Promise<Begun> {
   signal?.throwIfAborted();
   const id = calls.changeId();
-  const body = { ...name, ...settings, request: id.meta };
+  const body = { request: id.meta, ...name, ...settings };
   const call = (options?: CallOptions) => calls.repeat<Begun>("/v1/idempotency:begin", body, options);
   const undo = async () => {
     // The same request again returns what the first try did.
@@ -104,7 +104,9 @@ export class Attempt {
   readonly #calls: Calls;
   readonly #name: Body;
   readonly #lease: Lease;
-  readonly #over = new AbortController();
+  #hasLeft = false;
+  /** Ends the heartbeats. Most work ends before the first one. */
+  #beats: AbortController | undefined;
 
   /** @internal `sent` is when the first try of its begin was sent. */
   constructor(calls: Calls, name: RecordName, granted: Granted, sent: number) {
@@ -112,7 +114,7 @@ export class Attempt {
     this.token = Number(granted.attempt);
     this.number = granted.attempt_no;
     this.#calls = calls;
-    this.#name = { ...name, attempt: granted.attempt };
+    this.#name = { attempt: granted.attempt, ...name };
     const ttlMs = Number(granted.attempt_ttl_ms);
     this.#lease = new Lease(`\`${name.key}\``, ttlMs, sent);
     void this.#keep(ttlMs);
@@ -154,31 +156,31 @@ export class Attempt {
    */
   leave(why = "it has ended"): void {
     this.#lease.end(why);
-    this.#over.abort();
+    this.#hasLeft = true;
+    this.#beats?.abort();
   }
 
   async #settle(verb: string, how: Body, isOfUse?: () => boolean): Promise<void> {
     try {
-      await this.#calls.insist(`/v1/idempotency:${verb}`, { ...this.#name, ...how }, isOfUse);
+      await this.#calls.insist(`/v1/idempotency:${verb}`, Object.assign(how, this.#name), isOfUse);
     } finally {
       this.leave();
     }
   }
 
   async #keep(ttlMs: number): Promise<void> {
-    const { signal } = this.#over;
     await this.#lease.keep((tryMs) => this.#beat(tryMs));
     // Its lease may have expired. But unless another attempt has replaced it, a heartbeat shows
     // everyone that the work is still running.
-    while (!signal.aborted) {
+    while (!this.#hasLeft) {
       await this.#beat(ttlMs / 6);
-      await idle(ttlMs / 3, signal).catch(() => {});
+      await idle(ttlMs / 3, this.#beats?.signal).catch(() => {});
     }
   }
 
   #beat(tryMs: number): Promise<boolean> {
     type Beat = { attempt_ttl_ms: string };
-    const { signal } = this.#over;
+    const { signal } = (this.#beats ??= new AbortController());
     return this.#calls.renew<Beat>("/v1/idempotency:heartbeat", this.#name, tryMs, signal, (beat, error, sent) => {
       if (error instanceof FencedError) this.leave(error.message);
       if (beat === undefined) return false;

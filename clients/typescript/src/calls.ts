@@ -10,6 +10,7 @@
 
 import { randomInt } from "node:crypto";
 import { readFileSync } from "node:fs";
+import { PassThrough } from "node:stream";
 
 import { bootTime, notAfterNow } from "./clock.js";
 import { type Duration, millisOr } from "./duration.js";
@@ -24,7 +25,7 @@ import {
 } from "./errors.js";
 import { Numbers, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
-import { type Answer, type Lane, Server, Silence, type TlsOptions } from "./transport.js";
+import { type Answer, type Exchange, type Lane, Server, Silence, type TlsOptions } from "./transport.js";
 
 /** Where the servers are, and who calls. Missing options come from the environment. */
 export interface ClientOptions {
@@ -69,6 +70,15 @@ const SPLIT =
   "If the whole cluster is new, restart this program";
 /** Calls about the whole cluster, which have no namespace. */
 const OF_ALL = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
+/** Calls that may be part of a batch, which is as slow as its slowest call. */
+const QUICK = new Set(
+  `kv:get kv:put kv:delete txn:run sessions:end locks:acquire locks:release locks:publish locks:get
+  idempotency:begin idempotency:complete idempotency:fail queues:enqueue queues:ack queues:nack
+  counters:add counters:set counters:get sequences:next
+  reservations:reserve reservations:confirm reservations:cancel`
+    .split(/\s+/)
+    .map((call) => `/v1/${call}`),
+);
 
 export interface CallOptions {
   /** When this is aborted, the call throws its reason. A change may still happen. */
@@ -99,7 +109,6 @@ export class Calls {
   readonly timeoutMs: number;
   readonly #servers: Server[];
   readonly #namespace: string | undefined;
-  readonly #authorization: string | undefined;
   readonly #changes = new Numbers(CHANGES_SPAN);
   readonly #waits = new Numbers(WAITS_SPAN);
   /** The server that answered last. */
@@ -114,10 +123,10 @@ export class Calls {
     const given = options.endpoints ?? (env["TENURE_ENDPOINTS"] || "127.0.0.1:2379");
     const endpoints = (typeof given === "string" ? given.split(",") : given).filter((it) => it.trim() !== "");
     if (endpoints.length === 0) throw new InvalidError("endpoints: name at least one server");
-    this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls));
+    const login = authorization(options, env);
+    this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
     this.#namespace = options.namespace ?? env["TENURE_NAMESPACE"];
-    this.#authorization = authorization(options, env);
   }
 
   /** Makes a call that only reads. */
@@ -129,7 +138,8 @@ export class Calls {
   async change<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
     const id = waitMs(body) > 0 ? this.waitId() : this.changeId();
     try {
-      return await this.repeat(path, { ...body, request: id.meta }, options);
+      // Adding a field after a spread takes twice as long.
+      return await this.repeat(path, Object.assign({}, body, { request: id.meta }), options);
     } finally {
       id.close();
     }
@@ -156,7 +166,7 @@ export class Calls {
     isOfUse: () => boolean = () => true,
     stop?: AbortSignal | undefined,
   ): Promise<void> {
-    const until = bootTime() + RETRY_MAX_MS;
+    const until = notAfterNow() + RETRY_MAX_MS;
     for (;;) {
       if (stop?.aborted || isStopping()) return this.repeat(path, body, { timeoutMs: 2 * STOP_MS });
       try {
@@ -184,7 +194,7 @@ export class Calls {
   async once<T>(lane: Lane, path: string, body: Body, timeoutMs: number, signal?: AbortSignal): Promise<T> {
     const at = this.#current;
     try {
-      const result = await this.#send<T>(at, lane, path, body, timeoutMs, signal);
+      const result = await this.#send<T>(at, path, this.#request(lane, path, body, timeoutMs, signal));
       if ("problem" in result) throw refused(result.problem);
       return result.value;
     } catch (error) {
@@ -235,14 +245,17 @@ export class Calls {
     try {
       // A stream does not contain the id of its cluster. With a single address, that does not
       // matter.
-      if (this.#servers.length > 1) await this.#send(at, "calls", WHOSE, ANYTHING, CHOOSE_MS, over.signal);
-      const what = { ...this.#request(path, body), lane: "waits" as const, timeoutMs: Infinity, signal: over.signal };
-      const response = await this.#server(at).open(what);
-      // A stream in the background must not keep the process alive.
-      response.socket.unref();
-      response.setEncoding("utf8");
+      if (this.#servers.length > 1) {
+        await this.#send(at, WHOSE, this.#request("calls", WHOSE, ANYTHING, CHOOSE_MS, over.signal));
+      }
+      const stream = new PassThrough({ encoding: "utf8" });
+      const what = this.#request("waits", path, body, Infinity, over.signal);
+      const answer = this.#server(at).exchange({ ...what, onStream: (part) => stream.write(part) });
+      const end = () => stream.end();
+      answer.then(end, end);
       let rest = "";
-      for await (const text of response as AsyncIterable<string>) {
+      for await (const text of stream as AsyncIterable<string>) {
+        over.signal.throwIfAborted();
         patience.refresh();
         const lines = (rest + text).split("\n");
         rest = lines.pop() ?? "";
@@ -253,8 +266,8 @@ export class Calls {
           else throw refused("error" in message ? message.error : message);
         }
       }
-      if (response.statusCode !== 200) {
-        const result = read(path, { status: response.statusCode ?? 0, text: rest });
+      if ((await answer).status !== 200) {
+        const result = read(path, await answer);
         if ("problem" in result) throw refused(result.problem);
       }
     } catch (error) {
@@ -272,7 +285,7 @@ export class Calls {
 
   close(): void {
     this.#isClosed = true;
-    for (const server of this.#servers) server.close();
+    for (const server of this.#servers) server.close(CLOSED);
   }
 
   /** The wait that the body asks for is added to the time for a call. */
@@ -285,7 +298,7 @@ export class Calls {
   }
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
-    const what = path.replace(/^\/v1\//, "");
+    const what = path.slice("/v1/".length);
     let [isSent, why, pause, silent] = [false, "no answer in time", PAUSE_MIN_MS, 0];
     // The first try begins at once, so it does not need an exact clock.
     let left = plan.until - notAfterNow();
@@ -293,7 +306,10 @@ export class Calls {
       const at = this.#current;
       let again = PAUSE_MIN_MS;
       try {
-        const result = await this.#send<T>(at, plan.lane, path, body, Math.min(left, plan.tryMs), plan.signal);
+        const request = this.#request(plan.lane, path, body, Math.min(left, plan.tryMs), plan.signal);
+        // Retries are sent alone, in case it was their batch that failed.
+        request.mayBatch = silent === 0 && plan.lane === "calls" && QUICK.has(path);
+        const result = await this.#send<T>(at, path, request);
         if ("value" in result) return result.value;
         const { problem } = result;
         why = problem.detail;
@@ -341,16 +357,16 @@ export class Calls {
     throw new UnavailableError(what, why);
   }
 
-  async #send<T>(at: number, lane: Lane, path: string, body: Body, timeoutMs: number, signal?: AbortSignal) {
-    const request = this.#request(path, body);
+  async #send<T>(at: number, path: string, request: Exchange) {
     if (this.#cluster === undefined && this.#servers.length > 1) {
-      timeoutMs /= 2;
-      await this.#choose(Math.min(timeoutMs, CHOOSE_MS), signal);
+      request.timeoutMs /= 2;
+      await this.#choose(Math.min(request.timeoutMs, CHOOSE_MS), request.signal);
     }
-    // The server ends a short call of a wait itself, so the connection can be reused.
-    if (lane === "waits") request.headers["grpc-timeout"] = `${Math.min(WAIT_CALL_MS, Math.ceil(timeoutMs))}m`;
-    const answer = await this.#server(at).exchange({ ...request, lane, timeoutMs, signal });
-    const result = read<T>(path, answer);
+    if (request.lane === "waits") {
+      // The server ends a short call of a wait itself, so the connection can be reused.
+      request.headers = `grpc-timeout: ${Math.min(WAIT_CALL_MS, Math.ceil(request.timeoutMs))}m\r\n`;
+    }
+    const result = read<T>(path, await this.#server(at).exchange(request));
     this.#check(clusterOf(result));
     return result;
   }
@@ -372,7 +388,7 @@ export class Calls {
    */
   async #choose(timeoutMs: number, signal: AbortSignal | undefined): Promise<void> {
     const votes = new Map<string, number>();
-    const request = { ...this.#request(WHOSE, ANYTHING), lane: "calls" as const, timeoutMs, signal };
+    const request = this.#request("calls", WHOSE, ANYTHING, timeoutMs, signal);
     await new Promise<void>((resolve) => {
       const votesOfAll = this.#servers.map(async (server) => {
         const answer = server.exchange(request).then((answer) => clusterOf(read(WHOSE, answer)));
@@ -390,18 +406,17 @@ export class Calls {
     this.#cluster ??= most?.[0];
   }
 
-  #request(path: string, body: Body) {
+  #request(lane: Lane, path: string, body: Body, timeoutMs: number, signal: AbortSignal | undefined): Exchange {
     if (this.#isClosed) throw new Silence(CLOSED, false);
-    const headers: Record<string, string> = { "content-type": "application/json" };
-    if (this.#authorization !== undefined) headers["authorization"] = this.#authorization;
+    if (/[^!-~]/.test(path)) throw new InvalidError(`${JSON.stringify(path)}: use encodeURIComponent for names`);
     const named = this.#namespace && !OF_ALL.test(path) ? { ...body, namespace: this.#namespace } : body;
-    if (path.includes(":")) return { method: "POST" as const, path, headers, body: JSON.stringify(named) };
+    if (path.includes(":")) return { lane, path, body: JSON.stringify(named), timeoutMs, signal, mayBatch: false };
     // Lists and single things are read with GET, which has no body.
     const query = new URLSearchParams();
     for (const [name, value] of Object.entries(named)) {
       for (const one of [value].flat()) if (one !== undefined) query.append(name, String(one));
     }
-    return { method: "GET" as const, path: `${path}?${query}`, headers };
+    return { lane, path: `${path}?${query}`, body: undefined, timeoutMs, signal, mayBatch: false };
   }
 
   #server(at: number): Server {
@@ -432,18 +447,15 @@ function clusterOf(result: { value: unknown } | { problem: unknown }): string | 
   return id === "0" ? undefined : id;
 }
 
-function read<T>(path: string, answer: Answer): { value: T } | { problem: Problem } {
-  try {
-    const json = JSON.parse(answer.text);
+function read<T>(path: string, { status, json }: Answer): { value: T } | { problem: Problem } {
+  if (typeof json === "object" && json !== null) {
     // The maintenance page of a proxy may be JSON, too. Only answers about the cluster have no
     // header.
-    if (answer.status < 400 && ("header" in json || OF_ALL.test(path))) return { value: json as T };
+    if (status < 400 && ("header" in json || OF_ALL.test(path))) return { value: json as T };
     if (typeof json.facts === "object") return { problem: json as Problem };
-  } catch {
-    // It did not come from a server.
   }
   // For example, a proxy got no answer from its server.
-  throw new Silence(`the answer does not come from a server of Tenure (status ${answer.status})`, true);
+  throw new Silence(`the answer does not come from a server of Tenure (status ${status})`, true);
 }
 
 function urlOf(endpoint: string, hasTls: boolean): URL {
@@ -462,6 +474,7 @@ function tlsOf(env: NodeJS.ProcessEnv): TlsOptions | undefined {
 }
 
 function authorization(options: ClientOptions, env: NodeJS.ProcessEnv): string | undefined {
+  if (/[^ -~]/.test(options.token ?? "")) throw new InvalidError("token: it has a line break or an invalid character");
   // `TENURE_TOKEN` is not a login, but the fencing token of the work.
   if (options.token !== undefined) return `Bearer ${options.token}`;
   const user = options.user ?? env["TENURE_USER"];

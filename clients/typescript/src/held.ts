@@ -9,13 +9,12 @@
 // `check()` only reads the clock, and the lock can be lost between a check and the next effect.
 // Only a check of the token where the effect happens closes that gap.
 
-import { randomBytes } from "node:crypto";
-import { hostname } from "node:os";
+import { randomInt } from "node:crypto";
 
 import type { Body, Calls } from "./calls.js";
 import { type Wait, waitMillis } from "./duration.js";
-import { LostError, NotFoundError, RefusedError } from "./errors.js";
-import { type Owned, Session, type SessionOptions } from "./session.js";
+import { HeldError, LostError, NotFoundError, RefusedError } from "./errors.js";
+import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js";
 import { alive, idle, link } from "./signals.js";
 
 /** The pause between two tries to leave a queue or to release a lock. */
@@ -64,8 +63,10 @@ export class Held implements AsyncDisposable {
   readonly #release: Body;
   readonly #isOwnSession: boolean;
   readonly #stop: AbortSignal | undefined;
-  readonly #over = new AbortController();
-  readonly #forget: () => void;
+  /** Created when it is first used, because a signal and its error are expensive. */
+  #over: AbortController | undefined;
+  #unlink: (() => void) | undefined;
+  readonly #checkOwned: (owned: readonly Owned[]) => void;
   /** Why it is over, even if its session lives. */
   #ended: string | undefined;
   #isReleased = false;
@@ -85,16 +86,11 @@ export class Held implements AsyncDisposable {
     this.#release = releaseOf(acquire, grant);
     this.#isOwnSession = given === undefined;
     this.#stop = signal;
-    const unlink = link(this.#over, session.signal, signal);
-    const check = (owned: readonly Owned[]) => {
+    this.#checkOwned = (owned: readonly Owned[]) => {
       const isThis = ({ kind, name, token }: Owned) => kind === "LOCK" && name === this.name && token === grant.token;
       if (!owned.some(isThis)) this.#end("it was taken away");
     };
-    session.holders.add(check);
-    this.#forget = () => {
-      unlink();
-      session.holders.delete(check);
-    };
+    session.holders.add(this.#checkOwned);
   }
 
   /**
@@ -102,6 +98,11 @@ export class Held implements AsyncDisposable {
    * aborted.
    */
   get signal(): AbortSignal {
+    if (this.#over === undefined) {
+      this.#over = new AbortController();
+      if (this.#ended === undefined) this.#unlink = link(this.#over, this.session.signal, this.#stop);
+      else this.#end(this.#ended);
+    }
     return this.#over.signal;
   }
 
@@ -142,9 +143,10 @@ export class Held implements AsyncDisposable {
   }
 
   #end(why: string): void {
-    this.#forget();
+    this.#unlink?.();
+    this.session.holders.delete(this.#checkOwned);
     this.#ended ??= why;
-    this.#over.abort(new LostError(`\`${this.name}\``, this.#ended));
+    this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
   }
 }
 
@@ -153,12 +155,17 @@ export async function lock(calls: Calls, name: string, options: LockOptions): Pr
   const waitMs = waitMillis(options.wait);
   const mode = permits ? "PERMITS" : shared ? "SHARED" : "EXCLUSIVE";
   // Each `Held` is an owner, so two tasks under one session exclude each other.
-  const owner_id = `${hostname()}/${process.pid}/${randomBytes(4).toString("hex")}`;
+  const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
   const what = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
-  if (!options.session && waitMs === 0) {
-    const change = (session: string) => ({ lock_acquire: { ...what, session } });
-    const { session, answer } = await Session.create<Grant>(calls, options, change);
-    return new Held(calls, { ...what, session: session.id }, answer, session, options);
+  if (!options.session) {
+    // The server refuses this try if others are waiting, so it does not jump the queue.
+    try {
+      const change = (session: string) => ({ lock_acquire: { session, ...what } });
+      const { session, answer } = await Session.create<Grant>(calls, options, change);
+      return new Held(calls, { name, owner_id, session: session.id }, answer, session, options);
+    } catch (error) {
+      if (waitMs === 0 || !(error instanceof HeldError)) throw error;
+    }
   }
   const session = options.session ?? (await Session.create(calls, options)).session;
   const acquire = { ...what, session: session.id };

@@ -8,9 +8,8 @@
 // any time can pass between a check and the effect that follows it. Only a check of the token where
 // the effect happens closes that gap.
 
-import { bootTime } from "./clock.js";
+import { bootTime, notAfterNow } from "./clock.js";
 import { LostError } from "./errors.js";
-import { idle } from "./signals.js";
 
 /** The clocks of client and server may differ by 1 %. */
 const DRIFT = 100;
@@ -26,7 +25,10 @@ export class Lease {
   #ttlMs: number;
   #sent: number;
   #why: string | undefined;
-  readonly #over = new AbortController();
+  /** Created when it is first used, because a signal and its error are expensive. */
+  #over: AbortController | undefined;
+  /** Ends the sleep of `keep`. */
+  #wake: (() => void) | undefined;
 
   /** `sent` is when the request for it was first sent. Errors contain `what`. */
   constructor(what: string, ttlMs: number, sent: number) {
@@ -37,13 +39,19 @@ export class Lease {
 
   /** Aborted with a `LostError` when it is lost. A timer does this, so it can be late. */
   get signal(): AbortSignal {
+    if (this.#over === undefined) {
+      const why = this.why();
+      this.#over = new AbortController();
+      if (why !== undefined) this.#over.abort(new LostError(this.#what, why));
+    }
     return this.#over.signal;
   }
 
   /** Why it is lost; `undefined` if it is not. Reads the clock. */
   why(): string | undefined {
+    if (this.#why !== undefined) return this.#why;
     const now = bootTime();
-    if (this.#why === undefined && now >= this.#deadline) {
+    if (now >= this.#deadline) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
       this.end(`it was not renewed for ${seconds} s, and its deadline has passed`);
     }
@@ -59,7 +67,8 @@ export class Lease {
   end(why: string): void {
     if (this.#why !== undefined) return;
     this.#why = why;
-    this.#over.abort(new LostError(this.#what, why));
+    this.#wake?.();
+    this.#over?.abort(new LostError(this.#what, why));
   }
 
   /** Counts a renewal that was sent at `sent`, unless the deadline has passed. */
@@ -77,12 +86,23 @@ export class Lease {
   async keep(renew: (tryMs: number) => Promise<boolean>): Promise<void> {
     const next = () => this.#sent + Math.min(this.#ttlMs / 3, RENEW_EVERY_MS) * (1 - Math.random() / 10);
     let due = next();
+    await this.#sleep(due - notAfterNow());
     while (this.why() === undefined) {
       const now = bootTime();
-      if (now < due) await idle(Math.min(due - now, CHECK_EVERY_MS), this.signal).catch(() => {});
+      if (now < due) await this.#sleep(due - now);
       else if (await renew(this.#ttlMs / 6)) due = next();
       else due = Math.min(bootTime() + this.#ttlMs / 30, this.#deadline);
     }
+  }
+
+  #sleep(ms: number): Promise<void> {
+    return new Promise((resolve) => {
+      const timer = setTimeout(resolve, Math.min(Math.max(ms, 0), CHECK_EVERY_MS)).unref();
+      this.#wake = () => {
+        clearTimeout(timer);
+        resolve();
+      };
+    });
   }
 
   get #deadline(): number {

@@ -4,12 +4,11 @@
 // can still happen twice: if the process dies before it can store the result, only that system
 // knows whether the work was done. So send it `attempt.effectKey`.
 
-import { hostname } from "node:os";
-
 import { Attempt, begin, BODY_BYTES_MAX } from "./attempt.js";
 import type { Calls } from "./calls.js";
 import { type Duration, millisOr, type Wait, waitMillis } from "./duration.js";
 import { InvalidError, named, RefusedError, UnknownError } from "./errors.js";
+import { PROCESS } from "./session.js";
 import { alive } from "./signals.js";
 
 /**
@@ -59,7 +58,7 @@ export async function once<T>(
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
     retention_ms: retention === Infinity ? FOREVER_MS : millisOr(retention as Duration, "retention"),
     on_death: (options.onDeath ?? "ask").toUpperCase(),
-    note: `${hostname()}/${process.pid}`,
+    note: `${PROCESS.host}/${PROCESS.pid}`,
   };
   const beginning = begin(calls, { key: keyOf(key) }, settings, waitMillis(options.wait), signal);
   const attempt = await named("once", beginning).catch((error: unknown) => {

@@ -9,7 +9,7 @@
 // 10 s at most. Ending a session when a process stops only saves others some time: if the call does
 // not reach a server, the session ends with its TTL.
 
-import { randomBytes } from "node:crypto";
+import { randomInt } from "node:crypto";
 import { hostname } from "node:os";
 
 import type { Body, CallOptions, Calls } from "./calls.js";
@@ -17,6 +17,7 @@ import { notAfterNow } from "./clock.js";
 import { type Duration, millisOr } from "./duration.js";
 import { RefusedError, SessionExpiredError, UnavailableError } from "./errors.js";
 import { Lease } from "./lease.js";
+import { idle } from "./signals.js";
 
 export interface SessionOptions {
   /** How long it outlives its last renewal: at least 1 s. Default: 15 s. */
@@ -42,6 +43,10 @@ export interface Owned {
 
 /** Servers list at most this many things of a session. */
 const OWNED_MAX = 1000;
+const END_AGAIN_MS = 500;
+
+/** @internal Identifies this process for people. */
+export const PROCESS = { host: hostname(), pid: `${process.pid}` };
 
 export class Session implements AsyncDisposable {
   readonly #calls: Calls;
@@ -73,9 +78,9 @@ export class Session implements AsyncDisposable {
     const ttl_ms = millisOr(options.ttl, "ttl");
     const { name, signal } = options;
     // Errors name the process that holds something.
-    const metadata = { host: hostname(), pid: `${process.pid}`, ...options.metadata };
+    const metadata = { ...PROCESS, ...options.metadata };
     // Ids are below 2^63.
-    const id = (randomBytes(8).readBigUInt64LE() >> 1n).toString();
+    const id = ((BigInt(randomInt(2 ** 31)) << 32n) | BigInt(randomInt(2 ** 32))).toString();
     const then = [{ session_create: { id, ttl_ms, name, metadata } }, ...(change ? [change(id)] : [])];
     signal?.throwIfAborted();
     type Created = { answers: [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
@@ -91,7 +96,10 @@ export class Session implements AsyncDisposable {
       // It may exist although no answer came. Then others would have to wait for the end of its
       // TTL.
       const isClear = error instanceof RefusedError || error instanceof UnavailableError;
-      if (!isClear) void calls.repeat("/v1/sessions:end", { id }).catch(() => {});
+      const end = () => calls.repeat("/v1/sessions:end", { id });
+      // The request that creates it may arrive after the first call that ends it.
+      const endAgain = () => idle(END_AGAIN_MS).then(end);
+      if (!isClear) void end().catch(endAgain).catch(() => {});
       throw error;
     }
   }

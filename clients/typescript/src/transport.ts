@@ -1,15 +1,21 @@
-// One HTTP exchange with one server.
+// The connections to one server, and the requests on them.
 //
 // Renewals, waits and all other calls use separate connections, so that a renewal never waits
-// behind other calls, and a release never waits behind waiting callers. This uses `node:http`,
-// because `fetch` ends a call after five minutes.
+// behind other calls, and a release never waits behind waiting callers.
+//
+// Quick calls that are made in the same turn of the event loop share one request, in which the
+// server answers each call for itself. A caller that gives up does not affect the others, and its
+// call is not sent later.
+//
+// Connections never keep the process alive. The timer of a call does.
 
 import { readFileSync } from "node:fs";
-import http from "node:http";
-import https from "node:https";
-import type { Duplex } from "node:stream";
+import net from "node:net";
+import { setImmediate } from "node:timers";
+import tls from "node:tls";
 
 import { InvalidError } from "./errors.js";
+import { AnswerReader } from "./http.js";
 import { onAbort } from "./signals.js";
 
 /** Which connections a call uses. */
@@ -22,6 +28,11 @@ const IDLE_MS = 60_000;
 /** How long a server may take to accept a connection. */
 const CONNECT_MS = 1000;
 const ANSWER_BYTES_MAX = 64 << 20;
+/** The limits of servers are 128 calls and 1 MiB. A character has up to three bytes. */
+const BATCH_CALLS_MAX = 128;
+const BATCH_CHARACTERS_MAX = 256 << 10;
+/** A call with a longer body is sent alone. */
+const CALL_CHARACTERS_MAX = 16 << 10;
 
 /** Certificates, as PEM text or as the path of a file. */
 export interface TlsOptions {
@@ -46,130 +57,270 @@ export class Silence extends Error {
 
 export interface Exchange {
   lane: Lane;
-  method: "GET" | "POST";
   path: string;
-  headers: Record<string, string>;
-  body?: string;
+  /** JSON for a POST. Without it, the request is a GET. */
+  body: string | undefined;
   timeoutMs: number;
   signal?: AbortSignal | undefined;
+  /** Whether it may be part of a batch. */
+  mayBatch?: boolean;
+  /** More lines for the head of the request. */
+  headers?: string;
+  /** Gets the body of an answer with status 200 as it arrives. Then the answer has no `json`. */
+  onStream?: (part: Uint8Array) => void;
 }
 
 export interface Answer {
   status: number;
-  text: string;
+  /** `undefined` if the body is not JSON. */
+  json: any;
+}
+
+/** An exchange in progress. */
+class Call {
+  isSent = false;
+  isOver = false;
+  /** The request that it is part of. */
+  request: Request | undefined;
+  readonly #timer: NodeJS.Timeout | undefined;
+  readonly #forget: (() => void) | undefined;
+
+  constructor(
+    readonly what: Exchange,
+    readonly resolve: (answer: Answer) => void,
+    readonly reject: (error: unknown) => void,
+  ) {
+    const { timeoutMs, signal } = what;
+    if (timeoutMs !== Infinity) this.#timer = setTimeout(() => this.fail("no answer in time"), timeoutMs);
+    if (signal) this.#forget = onAbort(signal, () => this.fail("it was aborted"));
+  }
+
+  answer(answer: Answer): void {
+    this.#end();
+    this.resolve(answer);
+  }
+
+  fail(why: string): void {
+    if (this.isOver) return;
+    this.#end();
+    const { signal } = this.what;
+    this.reject(signal?.aborted ? signal.reason : new Silence(why, this.isSent));
+    // This also ends a wait at the server.
+    if (this.request?.calls.every(({ isOver }) => isOver)) this.request.socket?.destroy();
+  }
+
+  #end(): void {
+    this.isOver = true;
+    clearTimeout(this.#timer);
+    this.#forget?.();
+  }
+}
+
+/** One call, or a batch. */
+interface Request {
+  calls: Call[];
+  /** Set while it has a connection. */
+  socket: net.Socket | undefined;
+}
+
+/** Sends a request on a connection. */
+type Connection = (request: Request) => void;
+
+/** The connections of a lane. */
+interface Pool {
+  max: number;
+  sockets: Set<net.Socket>;
+  idle: Connection[];
+  /** Requests that wait for a connection. */
+  waiting: Request[];
 }
 
 export class Server {
   readonly address: string;
-  readonly #isSecure: boolean;
   readonly #host: string;
-  readonly #port: string;
-  readonly #agents: Record<Lane, http.Agent>;
+  readonly #port: number;
+  readonly #tls: TlsOptions | undefined;
+  readonly #headers: string;
+  readonly #pools: Record<Lane, Pool>;
+  /** The next batch, and the length of its bodies. */
+  #batch: Call[] = [];
+  #batchCharacters = 0;
+  #acceptsBatches = true;
 
-  constructor(url: URL, tls: TlsOptions | undefined) {
+  constructor(url: URL, tls: TlsOptions | undefined, authorization: string | undefined) {
     this.address = url.host;
-    this.#isSecure = url.protocol === "https:";
+    this.#tls = url.protocol === "https:" ? (tls ?? {}) : undefined;
+    if (this.#tls) certificates(this.#tls);
     // An IPv6 address is in brackets.
     this.#host = url.hostname.replace(/^\[|\]$/g, "");
-    this.#port = url.port || (this.#isSecure ? "443" : "80");
-    const agent = (lane: Lane) => {
-      const options = { keepAlive: true, timeout: IDLE_MS, noDelay: true, maxSockets: CONNECTIONS_MAX[lane] };
-      return this.#isSecure ? new TlsAgent(options, tls ?? {}) : new http.Agent(options);
-    };
-    this.#agents = { calls: agent("calls"), waits: agent("waits"), renewals: agent("renewals") };
+    this.#port = Number(url.port || (this.#tls ? 443 : 80));
+    const login = authorization === undefined ? "" : `authorization: ${authorization}\r\n`;
+    this.#headers = `host: ${url.host}\r\ncontent-type: application/json\r\n${login}`;
+    const pool = (lane: Lane): Pool => ({ max: CONNECTIONS_MAX[lane], sockets: new Set(), idle: [], waiting: [] });
+    this.#pools = { calls: pool("calls"), waits: pool("waits"), renewals: pool("renewals") };
   }
 
-  /** Sends a request and reads its answer. Throws `Silence`, or the reason of the signal. */
-  async exchange(what: Exchange): Promise<Answer> {
-    const response = await this.open(what);
-    const parts: Buffer[] = [];
-    let size = 0;
+  /** Sends a call and reads its answer. Throws `Silence`, or the reason of the signal. */
+  exchange(what: Exchange): Promise<Answer> {
     return new Promise((resolve, reject) => {
-      response.on("data", (part: Buffer) => {
+      what.signal?.throwIfAborted();
+      const call = new Call(what, resolve, reject);
+      const size = what.body?.length ?? Infinity;
+      if (!what.mayBatch || !this.#acceptsBatches || size > CALL_CHARACTERS_MAX) return this.#start(what.lane, [call]);
+      if (this.#batch.length === BATCH_CALLS_MAX || this.#batchCharacters + size > BATCH_CHARACTERS_MAX) this.#flush();
+      if (this.#batch.length === 0) setImmediate(this.#flush);
+      this.#batch.push(call);
+      this.#batchCharacters += size;
+    });
+  }
+
+  /** Ends all calls and connections. */
+  close(why: string): void {
+    for (const call of this.#batch) call.fail(why);
+    for (const { waiting, sockets } of Object.values(this.#pools)) {
+      for (const { calls } of waiting) calls.forEach((call) => call.fail(why));
+      for (const socket of sockets) socket.destroy();
+    }
+  }
+
+  readonly #flush = (): void => {
+    const calls = this.#batch;
+    this.#batch = [];
+    this.#batchCharacters = 0;
+    this.#start("calls", calls);
+  };
+
+  #start(lane: Lane, calls: Call[]): void {
+    const request = { calls, socket: undefined };
+    for (const call of calls) call.request = request;
+    this.#pools[lane].waiting.push(request);
+    this.#dispatch(this.#pools[lane]);
+  }
+
+  /** Gives connections to waiting requests. */
+  #dispatch(pool: Pool): void {
+    while (pool.idle.length > 0 || pool.sockets.size < pool.max) {
+      const request = pool.waiting.shift();
+      if (request === undefined) return;
+      if (request.calls.every(({ isOver }) => isOver)) continue;
+      try {
+        const send = pool.idle.pop();
+        if (send) send(request);
+        else this.#connect(pool, request);
+      } catch (error) {
+        for (const call of request.calls) call.fail((error as Error).message);
+      }
+    }
+  }
+
+  /** Opens a connection for a request. After the answer, it joins the idle ones. */
+  #connect(pool: Pool, first: Request): void {
+    const to = { host: this.#host, port: this.#port };
+    const servername = net.isIP(to.host) ? undefined : to.host;
+    // The files are read for each new connection, so new certificates do not need a restart.
+    const socket = this.#tls ? tls.connect({ ...to, servername, ...certificates(this.#tls) }) : net.connect(to);
+    socket.setNoDelay().setKeepAlive(true, 1000).setTimeout(IDLE_MS).unref();
+    pool.sockets.add(socket);
+    first.socket = socket;
+    let request: Request | undefined = first;
+    let reader: AnswerReader | undefined;
+    let parts: Buffer[] = [];
+
+    const send: Connection = (next) => {
+      request = next;
+      next.socket = socket;
+      next.calls = next.calls.filter(({ isOver }) => !isOver);
+      const onStream = next.calls[0]?.what.onStream;
+      let size = 0;
+      reader = new AnswerReader((part) => {
+        if (onStream && reader?.status === 200) return onStream(part);
         parts.push(part);
         size += part.length;
-        if (size > ANSWER_BYTES_MAX) response.destroy(new Error("the answer is too long"));
+        if (size > ANSWER_BYTES_MAX) throw new Error("the answer is too long");
       });
-      response.on("end", () => resolve({ status: response.statusCode ?? 0, text: Buffer.concat(parts).toString() }));
-      response.on("error", (error) => {
-        reject(what.signal?.aborted ? what.signal.reason : new Silence(error.message, true));
-      });
+      for (const call of next.calls) call.isSent = true;
+      socket.write(this.#encode(next.calls));
+    };
+    const finish = ({ status, isReusable }: AnswerReader) => {
+      const [done, body] = [request as Request, parts.length === 1 ? (parts[0] as Buffer) : Buffer.concat(parts)];
+      request = reader = done.socket = undefined;
+      parts = [];
+      // A server may refuse a long request while the rest is still being sent.
+      if (isReusable && socket.writableLength === 0) pool.idle.push(send);
+      else socket.destroy();
+      this.#answer(done.calls, { status, json: parse(body) });
+      this.#dispatch(pool);
+    };
+    const drop = (why: string) => {
+      if (!pool.sockets.delete(socket)) return;
+      clearTimeout(connecting);
+      socket.destroy();
+      pool.idle = pool.idle.filter((other) => other !== send);
+      for (const call of request?.calls ?? []) call.fail(why);
+      this.#dispatch(pool);
+    };
+
+    const connecting = setTimeout(drop, CONNECT_MS, "it does not accept connections");
+    // Nothing is sent before there is a connection, or before the TLS handshake.
+    socket.once(this.#tls ? "secureConnect" : "connect", () => {
+      clearTimeout(connecting);
+      if (!socket.destroyed) send(first);
     });
+    socket.on("data", (bytes: Buffer) => {
+      try {
+        if (reader === undefined) drop("it answers without a request");
+        else if (reader.read(bytes)) finish(reader);
+      } catch (error) {
+        drop((error as Error).message);
+      }
+    });
+    socket.on("end", () => {
+      if (reader?.endsWithConnection) finish(reader);
+      drop("it closed the connection");
+    });
+    socket.on("timeout", () => request ?? drop("it is idle"));
+    socket.on("error", (error: NodeJS.ErrnoException) => drop(error.message || error.code || "no connection"));
+    socket.on("close", () => drop("the connection was closed"));
   }
 
-  /** @internal The same, but returns after the headers. The timeout includes the body. */
-  open(what: Exchange): Promise<http.IncomingMessage> {
-    const { lane, method, path, headers, body, timeoutMs, signal } = what;
-    return new Promise((resolve, reject) => {
-      let [sent, isOver] = [false, false];
-      const request = (this.#isSecure ? https : http).request({
-        host: this.#host,
-        port: this.#port,
-        agent: this.#agents[lane],
-        method,
-        path,
-        headers: body === undefined ? headers : { ...headers, "content-length": `${Buffer.byteLength(body)}` },
-      });
-      const give = (why: string) => request.destroy(new Error(why));
-      const patience = Number.isFinite(timeoutMs) && setTimeout(() => give("no answer in time"), timeoutMs);
-      const forget = onAbort(signal, () => give("it was aborted"));
-      const end = () => {
-        if (patience) clearTimeout(patience);
-        forget();
-      };
-      request.on("socket", (socket) => {
-        // Nothing is sent before there is a connection, or before the TLS handshake.
-        if (!socket.connecting) return void (sent = true);
-        // A server may refuse a long request, and disconnect while the rest is being sent. Without
-        // this listener, the error would end the process.
-        socket.on("error", () => {});
-        const connecting = setTimeout(() => give("it does not accept connections"), CONNECT_MS);
-        const connected = this.#isSecure ? "secureConnect" : "connect";
-        socket.once(connected, () => {
-          sent = !isOver;
-          clearTimeout(connecting);
-        });
-        socket.once("close", () => clearTimeout(connecting));
-      });
-      request.on("response", (response) => {
-        response.once("close", end);
-        // Its reader also gets the error. Without any listener, it would end the process.
-        response.on("error", () => {});
-        resolve(response);
-      });
-      request.on("error", (error: NodeJS.ErrnoException) => {
-        isOver = true;
-        end();
-        reject(signal?.aborted ? signal.reason : new Silence(error.message || error.code || "no connection", sent));
-      });
-      request.end(body);
-    });
+  #encode(calls: Call[]): string {
+    let { path, body, headers = "" } = (calls[0] as Call).what;
+    if (calls.length > 1) {
+      path = "/v1/batch";
+      body = `{"calls":[${calls.map(({ what }) => `{"path":"${what.path}","body":${what.body}}`).join(",")}]}`;
+    }
+    const head = `${path} HTTP/1.1\r\n${this.#headers}${headers}`;
+    if (body === undefined) return `GET ${head}\r\n`;
+    return `POST ${head}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`;
   }
 
-  close(): void {
-    for (const agent of Object.values(this.#agents)) agent.destroy();
+  /** Gives each call of a request its answer. */
+  #answer(calls: Call[], whole: Answer): void {
+    if (calls.length > 1 && whole.status === 404) {
+      // The server is older, or a proxy does not know the path. No call was carried out.
+      this.#acceptsBatches = false;
+      for (const call of calls) this.#start("calls", [call]);
+    } else if (calls.length > 1 && whole.status < 400) {
+      const { answers } = whole.json ?? {};
+      calls.forEach((call, at) => {
+        const own = answers?.length === calls.length ? answers[at] : undefined;
+        call.answer({ status: own?.status ?? whole.status, json: own?.body });
+      });
+    } else {
+      for (const call of calls) call.answer(whole);
+    }
   }
 }
 
-/** Reads its files again for each new connection, so new certificates do not need a restart. */
-class TlsAgent extends https.Agent {
-  readonly #tls: TlsOptions;
-
-  constructor(options: https.AgentOptions, tls: TlsOptions) {
-    super(options);
-    this.#tls = tls;
-    certificates(tls);
-  }
-
-  override createConnection(
-    options: https.RequestOptions,
-    callback?: (error: Error | null, stream: Duplex) => void,
-  ): Duplex | null | undefined {
-    return super.createConnection({ ...options, ...certificates(this.#tls) }, callback);
+function parse(body: Buffer): unknown {
+  try {
+    return JSON.parse(body.toString());
+  } catch {
+    return undefined;
   }
 }
 
-function certificates({ ca, cert, key }: TlsOptions): https.AgentOptions {
+function certificates({ ca, cert, key }: TlsOptions): tls.SecureContextOptions {
   const read = (text: string | undefined): string | undefined => {
     if (text === undefined || text.includes("-----BEGIN")) return text;
     try {

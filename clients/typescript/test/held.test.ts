@@ -315,7 +315,7 @@ test("a busy process detects that its deadline has passed before any timer runs"
 
 test("renewals do not wait behind other calls", async () => {
   const busy = new Client({ endpoints: address });
-  const held = await busy.lock("busy", { ttl: "3s" });
+  const held = await busy.lock("busy", { ttl: "15s" });
   const stop = new AbortController();
   const { signal } = stop;
   const { resume } = await busy.read<any>("watch:poll", { key: "none" });
@@ -323,7 +323,13 @@ test("renewals do not wait behind other calls", async () => {
   const polls = Array.from({ length: 70 }, () => busy.read("watch:poll", poll, { signal }));
   const waits = Array.from({ length: 30 }, () => busy.lock("busy", { wait: Infinity, signal, session: held.session }));
   const settled = Promise.allSettled([...polls, ...waits]);
-  await sleep(6000);
+  let before = Infinity;
+  await until("it is renewed", async () => {
+    const left = Number((await client.read<any>("locks:get", { name: "busy" })).lock.holders[0].remaining_ms);
+    const isRenewed = left > before + 1000;
+    before = left;
+    return isRenewed;
+  });
   held.check();
   stop.abort(new Error("enough"));
   await settled;

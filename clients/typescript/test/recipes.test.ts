@@ -237,7 +237,8 @@ describe("recipes", { concurrency: true }, () => {
     bob.kill("SIGCONT");
     assert.equal(await bob.ended, 1);
     // If he was frozen in the middle of a write, the server refuses it before he notices the loss.
-    assert.match(bob.out, /LostError|FencedError/);
+    // After a long freeze, the time for that write is over before he reads the refusal.
+    assert.match(bob.out, /LostError|FencedError|UnknownError/);
     eve.kill("SIGTERM");
     assert.equal(await eve.ended, 0, eve.out);
     assert.deepEqual(lines("leaders.log"), ["ann leads", "bob leads", "eve leads"]);
