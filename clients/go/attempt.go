@@ -108,15 +108,11 @@ func (c *Client) begin(
 
 // beat extends the lease until stop is called. If another attempt may have begun, it calls lose.
 func (a *attempt) beat(lose context.CancelCauseFunc) (stop func()) {
-	ctx, stop := context.WithCancel(context.Background())
-	go func() {
-		third, extended := a.ttl/3, a.began
-		for pause := third; ; {
-			select {
-			case <-ctx.Done():
-				return
-			case <-time.After(pause):
-			}
+	ctx, cancel := context.WithCancel(context.Background())
+	third, extended := a.ttl/3, a.began
+	// Most work ends before the first heartbeat, and needs no goroutine.
+	first := time.AfterFunc(third, func() {
+		for pause := third; ctx.Err() == nil; {
 			sent := bootTime()
 			err := a.client.once(ctx, third/2, a.client.renewals, "idempotency:heartbeat", a.ref, nil)
 			if err == nil {
@@ -128,9 +124,16 @@ func (a *attempt) beat(lose context.CancelCauseFunc) (stop func()) {
 				lose(fmt.Errorf("tenure: %w: another attempt may have begun", ErrLost))
 				return
 			}
+			select {
+			case <-ctx.Done():
+			case <-time.After(pause):
+			}
 		}
-	}()
-	return stop
+	})
+	return func() {
+		first.Stop()
+		cancel()
+	}
 }
 
 // end completes or fails the attempt. It retries until a server answers, in the background if ctx

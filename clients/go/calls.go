@@ -14,6 +14,7 @@ import (
 	"net/http/httptrace"
 	"net/url"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -93,7 +94,9 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 		} else {
 			last = now
 		}
-		sent, err := c.try(ctx, tryTime, over, c.endpoints[at], r.call, text, reply)
+		// Retries are sent alone, in case it was their batch that failed.
+		mayBatch := try == 1 && isQuick(r.call, r.body, len(text))
+		sent, err := c.try(ctx, tryTime, over, mayBatch, c.endpoints[at], r.call, text, reply)
 		if err == nil {
 			c.answered.Store(int64(at))
 			return nil
@@ -141,7 +144,7 @@ func (c *Client) once(
 		return err
 	}
 	at := c.answered.Load()
-	_, err = c.try(ctx, timeout, over, c.endpoints[at], call, text, reply)
+	_, err = c.try(ctx, timeout, over, false, c.endpoints[at], call, text, reply)
 	var refused *Refused
 	if err != nil && (!errors.As(err, &refused) || refused.Code == ErrNoQuorum) {
 		c.answered.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
@@ -167,8 +170,10 @@ func (c *Client) encode(call string, body Fields, id *requestID) ([]byte, error)
 // isOfAll reports whether a call is about the whole cluster. Such calls have no namespace, and some
 // of their answers no header.
 func isOfAll(call string) bool {
-	about := strings.FieldsFunc(call, func(c rune) bool { return c == ':' || c == '/' })
-	return slices.Contains([]string{"access", "members", "namespaces", "roles", "status", "users"}, about[0])
+	if end := strings.IndexAny(call, ":/"); end >= 0 {
+		call = call[:end]
+	}
+	return slices.Contains([]string{"access", "members", "namespaces", "roles", "status", "users"}, call)
 }
 
 // failure is the error of a call without an answer.
@@ -225,29 +230,66 @@ func afterLostTries(r request, wasSent bool, refused *Refused) error {
 
 // try sends a call once. sent is false if the call certainly did not reach our cluster.
 func (c *Client) try(
-	ctx context.Context, timeout time.Duration, over *http.Transport, endpoint, call string, body []byte, reply any,
+	ctx context.Context, timeout time.Duration, over *http.Transport, mayBatch bool,
+	endpoint, call string, body []byte, reply any,
 ) (sent bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
 	if err := c.choose(ctx, min(timeout/2, chooseTime)); err != nil {
 		return false, err
 	}
+	var got answer
+	err = errNoBatches
+	if b := c.batchers[endpoint]; mayBatch && !b.isOff.Load() {
+		got, sent, err = b.exchange(ctx, call, body)
+	}
+	if err == errNoBatches {
+		got, sent, err = c.exchange(ctx, over, endpoint, call, body)
+	}
+	if err != nil {
+		return sent, fmt.Errorf("%s: %w", endpoint, err)
+	}
+	err = c.read(endpoint, call, got, reply)
+	// A single server that has lost its data carries the call out in its new cluster.
+	return len(c.endpoints) == 1 || !errors.Is(err, errOtherCluster), err
+}
+
+// answer is what a server, or a proxy, has sent for one call.
+type answer struct {
+	status int
+	media  string
+	text   []byte
+}
+
+const mediaReply, mediaProblem = "application/json", "application/problem+json"
+
+// exchange sends a call in a request of its own, and waits for its answer.
+func (c *Client) exchange(
+	ctx context.Context, over *http.Transport, endpoint, call string, body []byte,
+) (_ answer, sent bool, _ error) {
 	var connected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
 	})
-	answer, err := c.open(ctx, over, endpoint, call, body)
+	response, err := c.open(ctx, over, endpoint, call, body)
 	if err != nil {
-		return connected.Load(), fmt.Errorf("%s: %w", endpoint, err)
+		return answer{}, connected.Load(), err
 	}
-	defer answer.Body.Close()
-	text, err := io.ReadAll(io.LimitReader(answer.Body, answerMax))
+	defer response.Body.Close()
+	got, err := readAnswer(response)
+	return got, true, err
+}
+
+func readAnswer(response *http.Response) (answer, error) {
+	text, err := io.ReadAll(io.LimitReader(response.Body, answerMax+1))
 	if err != nil {
-		return true, fmt.Errorf("%s: the answer is incomplete: %w", endpoint, err)
+		return answer{}, fmt.Errorf("the answer is incomplete: %w", err)
 	}
-	err = c.read(endpoint, call, answer, text, reply)
-	// A single server that has lost its data carries the call out in its new cluster.
-	return len(c.endpoints) == 1 || !errors.Is(err, errOtherCluster), err
+	if len(text) > answerMax {
+		return answer{}, errors.New("the answer is too long")
+	}
+	media, _, _ := strings.Cut(response.Header.Get("Content-Type"), ";")
+	return answer{response.StatusCode, media, text}, nil
 }
 
 // open sends a call, and returns the answer before its body is read.
@@ -292,35 +334,51 @@ func query(body []byte) string {
 }
 
 // read decodes an answer: a reply, a refusal, or something that no member of our cluster has sent.
-func (c *Client) read(endpoint, call string, answer *http.Response, text []byte, reply any) error {
-	media, _, _ := strings.Cut(answer.Header.Get("Content-Type"), ";")
-	cluster, hasHeader := clusterOf(text)
+func (c *Client) read(endpoint, call string, got answer, reply any) error {
+	var (
+		refused *Refused
+		cluster uint64
+		isReply bool
+	)
+	if got.media == mediaProblem {
+		refused = new(Refused)
+		refused.UnmarshalJSON(got.text) // after an error, it has no code
+		cluster = refused.cluster
+	} else if got.status == http.StatusOK && got.media == mediaReply {
+		// The maintenance page of a proxy may be JSON, too. Only answers about the whole cluster
+		// have no header.
+		cluster, isReply = clusterOf(got.text)
+		isReply = isReply || isOfAll(call)
+	}
 	if cluster != 0 && !c.cluster.CompareAndSwap(0, cluster) && cluster != c.cluster.Load() {
 		return fmt.Errorf("%s serves another cluster (%d, and not %d): %w", endpoint, cluster, c.cluster.Load(), errOtherCluster)
 	}
-	// The maintenance page of a proxy may be JSON, too. Only answers about the whole cluster have
-	// no header.
-	isTenure := hasHeader || isOfAll(call)
 	switch {
-	case answer.StatusCode == http.StatusOK && media == "application/json" && isTenure:
-		if reply == nil {
-			return nil
-		}
-		if err := json.Unmarshal(text, reply); err != nil {
-			return fmt.Errorf("%s: could not decode the answer: %w", endpoint, err)
-		}
+	case refused != nil && refused.Code != "":
+		return refused
+	case !isReply:
+		return fmt.Errorf("%s: status %d is not an answer of Tenure", endpoint, got.status)
+	case reply == nil:
 		return nil
-	case media == "application/problem+json":
-		refused := new(Refused)
-		if err := json.Unmarshal(text, refused); err == nil && refused.Code != "" {
-			return refused
-		}
 	}
-	return fmt.Errorf("%s: %s is not an answer of Tenure", endpoint, answer.Status)
+	if err := json.Unmarshal(got.text, reply); err != nil {
+		return fmt.Errorf("%s: could not decode the answer: %w", endpoint, err)
+	}
+	return nil
 }
 
 // clusterOf returns the cluster that has sent an answer, or 0 if it is not known.
 func clusterOf(text []byte) (id uint64, hasHeader bool) {
+	// A reply begins with its header, which has only numbers and flags. So unless a proxy has
+	// rewritten it, there is no need to parse it.
+	if rest, ok := bytes.CutPrefix(text, []byte(`{"header":{`)); ok {
+		header, _, _ := bytes.Cut(rest, []byte("}"))
+		_, rest, _ = bytes.Cut(header, []byte(`"cluster_id":"`))
+		digits, _, _ := bytes.Cut(rest, []byte(`"`))
+		if id, err := strconv.ParseUint(string(digits), 10, 64); err == nil {
+			return id, true
+		}
+	}
 	var answer struct {
 		Header *struct {
 			Cluster uint64 `json:"cluster_id,string"`
@@ -344,12 +402,8 @@ func (c *Client) choose(ctx context.Context, timeout time.Duration) error {
 	answers := make(chan uint64, len(c.endpoints))
 	for _, endpoint := range c.endpoints {
 		go func() {
-			var text []byte
-			if answer, err := c.open(ctx, c.calls, endpoint, "locks:get", []byte(`{"name": "-", "stale": true}`)); err == nil {
-				text, _ = io.ReadAll(io.LimitReader(answer.Body, answerMax))
-				answer.Body.Close()
-			}
-			id, _ := clusterOf(text)
+			got, _, _ := c.exchange(ctx, c.calls, endpoint, "locks:get", []byte(`{"name": "-", "stale": true}`))
+			id, _ := clusterOf(got.text)
 			answers <- id
 		}()
 	}
@@ -399,6 +453,13 @@ func untilAnswered(ctx context.Context, call func() error) error {
 // the retries continue in the background, because the program may be stopping. The call must be
 // safe to repeat.
 func (c *Client) insist(ctx context.Context, call string, body Fields) error {
+	first, cancel := c.parting(ctx)
+	err := c.Change(first, call, body, nil)
+	cancel()
+	if !mayPass(err) {
+		return err
+	}
+	hasParted := ctx.Err() != nil
 	answered := make(chan error, 1)
 	go func() {
 		life, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Hour)
@@ -409,6 +470,9 @@ func (c *Client) insist(ctx context.Context, call string, body Fields) error {
 			return c.Change(ctx, call, body, nil)
 		})
 	}()
+	if hasParted {
+		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
+	}
 	select {
 	case err := <-answered:
 		return err

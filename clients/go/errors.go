@@ -68,6 +68,7 @@ type Refused struct {
 	Current *Record
 
 	outcome string
+	cluster uint64
 }
 
 func (r *Refused) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }
@@ -85,6 +86,9 @@ func (r *Refused) UnmarshalJSON(text []byte) error {
 		RetryAfterMS int64             `json:"retry_after_ms,string"`
 		Outcome      string            `json:"outcome"`
 		Current      *Record           `json:"current"`
+		Header       struct {
+			Cluster uint64 `json:"cluster_id,string"`
+		} `json:"header"`
 	}
 	if err := json.Unmarshal(text, &problem); err != nil {
 		return err
@@ -92,7 +96,7 @@ func (r *Refused) UnmarshalJSON(text []byte) error {
 	*r = Refused{
 		Code: problem.Code, Detail: problem.Detail, Facts: problem.Facts,
 		Retryable: problem.Retryable, RetryAfter: millis(problem.RetryAfterMS),
-		Current: problem.Current, outcome: problem.Outcome,
+		Current: problem.Current, outcome: problem.Outcome, cluster: problem.Header.Cluster,
 	}
 	return nil
 }

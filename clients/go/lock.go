@@ -5,8 +5,9 @@ import (
 	"errors"
 	"fmt"
 	"maps"
-	"os"
 	"slices"
+	"strconv"
+	"sync"
 	"time"
 )
 
@@ -20,7 +21,7 @@ type Lock struct {
 
 	life context.Context // ends when the lock is lost or released
 	end  context.CancelCauseFunc
-	ctx  context.Context // ends with life, and with the context of the caller
+	ctx  func() context.Context // ends with life, and with the context of the caller
 }
 
 // Lock takes a lock under a session of its own, so the lock is freed if this process dies. If
@@ -33,17 +34,51 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	if err != nil {
 		return nil, err
 	}
+	// The server refuses this try if others are waiting, so it does not jump the queue.
+	lock, err := c.lockAtOnce(ctx, name, o)
+	if o.wait == 0 || !errors.Is(err, ErrHeld) {
+		return lock, named("lock", err)
+	}
 	session, err := c.session(ctx, o)
 	if err != nil {
 		return nil, named("lock", err)
 	}
-	lock, err := session.lock(ctx, name, o, true)
+	lock, err = session.lock(ctx, name, o, true)
 	if err != nil {
 		// This also ends the wait, and frees the lock if the answer that granted it was lost.
 		briefly(func() { session.End(ctx) })
 		return nil, err
 	}
 	return lock, nil
+}
+
+// lockAtOnce creates a session and takes the lock in one transaction, which cannot wait.
+func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock, error) {
+	id, owner, create := draw()>>1, newOwner(), o.session() // ids are below 2^63
+	create["id"] = id
+	body := Fields{"then": []Fields{{"session_create": create}, {"lock_acquire": o.acquire(name, id, owner)}}}
+	var reply struct {
+		Answers [2]struct {
+			Session sessionCreated `json:"session_create"`
+			Lock    lockGranted    `json:"lock_acquire"`
+		} `json:"answers"`
+	}
+	withdraw := func(ctx context.Context, _ request) error {
+		err := c.Change(ctx, "sessions:end", Fields{"id": id}, nil)
+		if errors.Is(err, ErrSessionExpired) {
+			return ErrNotFound
+		}
+		return err
+	}
+	sent := bootTime()
+	if err := c.grant(ctx, context.WithoutCancel(ctx), "txn:run", body, options{}, &reply, withdraw); err != nil {
+		return nil, err
+	}
+	s := c.keepSession(ctx, reply.Answers[0].Session, sent)
+	if lost := s.Check(); lost != nil {
+		return nil, lost // this process may have been frozen before it read the answer
+	}
+	return s.hold(ctx, name, owner, reply.Answers[1].Lock, true), nil
 }
 
 // Lock takes a lock under this session.
@@ -62,15 +97,9 @@ func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) 
 	if err := s.Check(); err != nil {
 		return nil, err
 	}
-	// Each lock has its own owner id, so two goroutines that share a session exclude each other.
-	host, _ := os.Hostname()
-	owner := fmt.Sprintf("%s/%d/%x", host, os.Getpid(), draw())
-	body := Fields{"name": name, "session": s.id, "owner_id": owner}
-	maps.Copy(body, o.lock)
-	var reply struct {
-		Token uint64 `json:"token,string"`
-		Slots []int
-	}
+	owner := newOwner()
+	body := o.acquire(name, s.id, owner)
+	var reply lockGranted
 	err := s.client.grant(ctx, s.ctx, "locks:acquire", body, o, &reply, func(ctx context.Context, r request) error {
 		return s.withdrawLock(ctx, name, owner, r.id)
 	})
@@ -80,15 +109,40 @@ func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) 
 	if err != nil {
 		return nil, named("lock", err)
 	}
-	l := &Lock{session: s, isOwn: isOwn, name: name, owner: owner, token: reply.Token, slots: reply.Slots}
+	return s.hold(ctx, name, owner, reply, isOwn), nil
+}
+
+// newOwner returns an id for one lock, so two goroutines that share a session exclude each other.
+func newOwner() string { return hostname() + "/" + pid + "/" + strconv.FormatUint(draw(), 16) }
+
+// acquire returns the fields that take a lock without a wait.
+func (o options) acquire(name string, session uint64, owner string) Fields {
+	body := Fields{"name": name, "session": session, "owner_id": owner}
+	maps.Copy(body, o.lock)
+	return body
+}
+
+type lockGranted struct {
+	Token uint64 `json:"token,string"`
+	Slots []int  `json:"slots"`
+}
+
+func (s *Session) hold(ctx context.Context, name, owner string, granted lockGranted, isOwn bool) *Lock {
+	l := &Lock{session: s, isOwn: isOwn, name: name, owner: owner, token: granted.Token, slots: granted.Slots}
 	l.life, l.end = context.WithCancelCause(s.ctx)
-	var cancel context.CancelCauseFunc
-	l.ctx, cancel = context.WithCancelCause(ctx)
-	context.AfterFunc(l.life, func() { cancel(context.Cause(l.life)) })
+	// This context costs a goroutine when it ends, so it is only created if it is used.
+	l.ctx = sync.OnceValue(func() context.Context {
+		ctx, cancel := context.WithCancelCause(ctx)
+		end := func() { cancel(context.Cause(l.life)) }
+		if context.AfterFunc(l.life, end); l.life.Err() != nil {
+			end()
+		}
+		return ctx
+	})
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.locks = append(s.locks, l)
-	return l, nil
+	return l
 }
 
 // grant makes a call that may have to wait in a queue. The place in the queue belongs to the
@@ -177,7 +231,7 @@ func (l *Lock) Slots() []int { return l.slots }
 
 // Context ends when the lock is lost or released, and with the context that was passed to Lock.
 // context.Cause returns the reason.
-func (l *Lock) Context() context.Context { return l.ctx }
+func (l *Lock) Context() context.Context { return l.ctx() }
 
 // Check returns ErrLost if another process may hold the lock. It reads the clock, so call it before
 // each important step.
@@ -226,7 +280,8 @@ func (l *Lock) Release(ctx context.Context) error {
 // transaction checks that the lock was not taken away before.
 func (l *Lock) endSession(ctx context.Context) error {
 	s := l.session
-	s.end(fmt.Errorf("tenure: %w: this process has ended the session", ErrLost))
+	s.keeper.Stop()
+	s.end(errEnded)
 	ctx, cancel := s.client.parting(ctx)
 	defer cancel()
 	ending := Fields{"id": s.id, "token": s.token}

@@ -13,15 +13,16 @@ import (
 // {"type": "welcome", "user": "42"}.
 type Effect map[string]string
 
+var escapeField = strings.NewReplacer("%", "%25", ",", "%2C", "=", "%3D").Replace
+
 // MarshalText returns the idempotency key of the effect: type=welcome,user=42.
 func (e Effect) MarshalText() ([]byte, error) {
-	escape := strings.NewReplacer("%", "%25", ",", "%2C", "=", "%3D").Replace
 	var fields []string
 	for name, value := range e {
 		if name == "" || value == "" {
 			return nil, fmt.Errorf("%q has an empty value: is a variable not set?", name)
 		}
-		fields = append(fields, escape(name)+"="+escape(value))
+		fields = append(fields, escapeField(name)+"="+escapeField(value))
 	}
 	slices.Sort(fields)
 	return []byte(strings.Join(fields, ",")), nil

@@ -4,6 +4,8 @@ import (
 	"maps"
 	"os"
 	"path/filepath"
+	"strconv"
+	"sync"
 	"time"
 )
 
@@ -152,8 +154,14 @@ func (d OnDeath) apply(o *options) error {
 func (OnDeath) forOnce() {}
 
 // processName identifies this process for people.
-func processName() string {
-	host, _ := os.Hostname()
-	name := filepath.Base(os.Args[0]) + " on " + host
+var processName = sync.OnceValue(func() string {
+	name := filepath.Base(os.Args[0]) + " on " + hostname()
 	return name[:min(len(name), 255)]
-}
+})
+
+var hostname = sync.OnceValue(func() string {
+	host, _ := os.Hostname()
+	return host
+})
+
+var pid = strconv.Itoa(os.Getpid())

@@ -5,15 +5,15 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
-	"os"
 	"slices"
-	"strconv"
 	"sync"
 	"time"
 )
 
 // ttlMin is the shortest TTL that the server grants.
 const ttlMin = time.Second
+
+var errEnded = fmt.Errorf("tenure: %w: this process has ended the session", ErrLost)
 
 // Session proves that this process is alive. When it ends, its locks are freed and its keys are
 // deleted. It is renewed until End, even after the context that created it has ended.
@@ -22,6 +22,7 @@ type Session struct {
 	id, token uint64
 	ctx       context.Context // ends with the session alone
 	lose      context.CancelCauseFunc
+	keeper    *time.Timer // starts keep
 
 	mu    sync.Mutex
 	lease lease
@@ -40,28 +41,39 @@ func (c *Client) Session(ctx context.Context, options ...SessionOption) (*Sessio
 }
 
 func (c *Client) session(ctx context.Context, o options) (*Session, error) {
-	var reply struct {
-		ID    uint64 `json:"id,string"`
-		Token uint64 `json:"token,string"`
-		TTL   int64  `json:"ttl_ms,string"`
-	}
-	// The time before the first try: if only a retry is answered, the TTL has been running since
-	// the first one.
+	var reply sessionCreated
 	sent := bootTime()
-	host, _ := os.Hostname()
-	process := Fields{"host": host, "pid": strconv.Itoa(os.Getpid())}
-	body := Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": process}
-	if err := c.Change(ctx, "sessions:create", body, &reply); err != nil {
+	if err := c.Change(ctx, "sessions:create", o.session(), &reply); err != nil {
 		return nil, named("session", err)
 	}
+	s := c.keepSession(ctx, reply, sent)
+	return s, s.Check()
+}
+
+// session returns the fields that create a session.
+func (o options) session() Fields {
+	process := Fields{"host": hostname(), "pid": pid}
+	return Fields{"ttl_ms": o.ttl.Milliseconds(), "name": processName(), "metadata": process}
+}
+
+type sessionCreated struct {
+	ID    uint64 `json:"id,string"`
+	Token uint64 `json:"token,string"`
+	TTL   int64  `json:"ttl_ms,string"`
+}
+
+// keepSession starts to renew a new session. sent is the time before the first try to create it: if
+// only a retry was answered, the TTL has been running since the first one.
+func (c *Client) keepSession(ctx context.Context, created sessionCreated, sent time.Duration) *Session {
 	s := &Session{
-		client: c, id: reply.ID, token: reply.Token,
-		lease: lease{ttl: millis(reply.TTL), sent: sent},
-		due:   sent + millis(reply.TTL)/3,
+		client: c, id: created.ID, token: created.Token,
+		lease: lease{ttl: millis(created.TTL), sent: sent},
+		due:   sent + millis(created.TTL)/3,
 	}
 	s.ctx, s.lose = context.WithCancelCause(context.WithoutCancel(ctx))
-	go s.keep()
-	return s, s.Check()
+	// Many sessions end before their first renewal, and need no goroutine.
+	s.keeper = time.AfterFunc(min(s.due-bootTime(), time.Second), s.keep)
+	return s
 }
 
 // ID is the id of the session.
@@ -85,7 +97,8 @@ func (s *Session) Check() error {
 // reached, the session ends with its TTL. If it was lost before, End returns ErrLost.
 func (s *Session) End(ctx context.Context) error {
 	lost := s.Check()
-	s.end(fmt.Errorf("tenure: %w: this process has ended the session", ErrLost))
+	s.keeper.Stop()
+	s.end(errEnded)
 	if lost != nil {
 		return lost
 	}

@@ -33,6 +33,7 @@ import (
 	"strings"
 	"sync/atomic"
 	"time"
+	"unicode"
 )
 
 // Options configure a client. Empty fields are read from the environment.
@@ -68,6 +69,7 @@ type Client struct {
 
 	// Separate connections, so that waits and other calls do not delay renewals.
 	calls, waits, renewals *http.Transport
+	batchers               map[string]*batcher // by endpoint
 
 	changeIDs, waitIDs numbers
 	waitTry            time.Duration // how long one try of a call that waits may take
@@ -86,7 +88,7 @@ func New(options Options) (*Client, error) {
 		namespace: options.Namespace,
 		timeout:   options.Timeout,
 		log:       options.Logger,
-		calls:     transport(config, 128),
+		calls:     transport(config, connectionsMax),
 		waits:     transport(config, 0), // unlimited: each wait is a goroutine of the caller
 		renewals:  transport(config, 0),
 		changeIDs: numbers{max: openMax},
@@ -113,6 +115,13 @@ func New(options Options) (*Client, error) {
 		pair := options.User + ":" + options.Password
 		c.login = "Basic " + base64.StdEncoding.EncodeToString([]byte(pair))
 	}
+	if strings.ContainsFunc(c.login, unicode.IsControl) {
+		return nil, invalid("Token contains a control character, such as a line break")
+	}
+	c.batchers = map[string]*batcher{}
+	for _, endpoint := range c.endpoints {
+		c.batchers[endpoint] = newBatcher(endpoint, c.login, config)
+	}
 	if c.timeout == 0 {
 		c.timeout = 5 * time.Second
 	}
@@ -129,6 +138,9 @@ func New(options Options) (*Client, error) {
 func (c *Client) Close() {
 	for _, transport := range []*http.Transport{c.calls, c.waits, c.renewals} {
 		transport.CloseIdleConnections()
+	}
+	for _, b := range c.batchers {
+		b.closeIdle()
 	}
 }
 
@@ -185,14 +197,22 @@ func tlsConfig(given *tls.Config) (*tls.Config, error) {
 	return config, nil
 }
 
+const (
+	connectionsMax = 128
+	handshakeMax   = 5 * time.Second
+	idleMax        = 90 * time.Second
+)
+
+var dialer = net.Dialer{Timeout: 2 * time.Second, KeepAlive: 5 * time.Second}
+
 func transport(config *tls.Config, connections int) *http.Transport {
 	return &http.Transport{
-		DialContext:         (&net.Dialer{Timeout: 2 * time.Second, KeepAlive: 5 * time.Second}).DialContext,
+		DialContext:         dialer.DialContext,
 		TLSClientConfig:     config,
-		TLSHandshakeTimeout: 5 * time.Second,
+		TLSHandshakeTimeout: handshakeMax,
 		MaxConnsPerHost:     connections,
-		MaxIdleConnsPerHost: 128,
-		IdleConnTimeout:     90 * time.Second,
+		MaxIdleConnsPerHost: connectionsMax,
+		IdleConnTimeout:     idleMax,
 		DisableCompression:  true,
 	}
 }

@@ -1,11 +1,12 @@
-// Command bench measures puts and gets of 256 bytes with this client, and the same with the usual
-// client of Redis. It is a module of its own, so that the client needs no other one.
+// Command bench compares this client with the usual client of Redis: puts and gets of 256 bytes,
+// locks, and work that runs once. It is a module of its own, so that the client needs no other one.
 //
 //	go run . --tenure 127.0.0.1:2379 --redis 127.0.0.1:6379 --clients 64 --seconds 5
 package main
 
 import (
 	"context"
+	"crypto/rand"
 	"encoding/json"
 	"flag"
 	"fmt"
@@ -19,6 +20,11 @@ import (
 
 	"tenure"
 )
+
+const ttl = 15 * time.Second
+
+var release = redis.NewScript(
+	`if redis.call("get", KEYS[1]) == ARGV[1] then return redis.call("del", KEYS[1]) end return 0`)
 
 type result struct {
 	Peer      string  `json:"peer"`
@@ -52,6 +58,36 @@ func run(ours, theirs string, clients int, length time.Duration) error {
 	peer := redis.NewClient(&redis.Options{Addr: theirs, PoolSize: clients})
 	defer peer.Close()
 
+	lock := func(key string) error {
+		held, err := client.Lock(ctx, "lock/"+key, tenure.TTL(ttl))
+		if err != nil {
+			return err
+		}
+		return held.Release(ctx)
+	}
+	once := func(string) error {
+		work := func(context.Context, tenure.Attempt) (string, error) { return "done", nil }
+		_, err := client.Once(ctx, tenure.Effect{"bench": rand.Text()}, work)
+		return err
+	}
+	claim := func(key, value string) error {
+		return peer.SetArgs(ctx, key, value, redis.SetArgs{Mode: "NX", TTL: ttl}).Err()
+	}
+	peerLock := func(key string) error {
+		key, owner := "lock/"+key, rand.Text()
+		if err := claim(key, owner); err != nil {
+			return err
+		}
+		return release.Run(ctx, peer, []string{key}, owner).Err()
+	}
+	peerOnce := func(string) error {
+		key := "bench=" + rand.Text()
+		if err := claim(key, "running"); err != nil {
+			return err
+		}
+		return peer.Set(ctx, key, "done", 30*24*time.Hour).Err()
+	}
+
 	for _, one := range []struct {
 		peer, work string
 		do         func(key string) error
@@ -60,6 +96,10 @@ func run(ours, theirs string, clients int, length time.Duration) error {
 		{"redis", "put", func(key string) error { return peer.Set(ctx, key, value, 0).Err() }},
 		{"tenure", "get", func(key string) error { _, err := client.Get(ctx, key); return err }},
 		{"redis", "get", func(key string) error { return peer.Get(ctx, key).Err() }},
+		{"tenure", "lock", lock},
+		{"redis", "lock", peerLock},
+		{"tenure", "once", once},
+		{"redis", "once", peerOnce},
 	} {
 		took, err := measure(clients, length, one.do)
 		if err != nil {

@@ -1,0 +1,298 @@
+package tenure
+
+// Batches: quick calls that are made at the same time share one request.
+//
+// A call is sent at once while few requests are in flight. Otherwise it waits for the next answer,
+// at most for holdMax, and is then sent with all other waiting calls. The server answers each call
+// for itself. A caller that gives up does not affect the others, and its call is not sent later.
+//
+// The connections are not those of an http.Transport, which passes each request through three
+// goroutines and so doubles the cost of a call.
+
+import (
+	"bufio"
+	"context"
+	"crypto/tls"
+	"encoding/json"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"net/url"
+	"slices"
+	"strconv"
+	"sync"
+	"sync/atomic"
+	"time"
+)
+
+const (
+	// With this number of requests in flight, further calls are collected.
+	flightsMax = 2
+	holdMax    = 2 * time.Millisecond
+	// The limits of the server are 128 calls and 1 MiB.
+	batchCallsMax = 128
+	batchBodyMax  = 4 << 10 // of one call
+)
+
+// errNoBatches: the server is older, or a proxy does not know the path. No call was carried out.
+var errNoBatches = errors.New("it does not accept batches")
+
+// isQuick reports whether a call may be part of a batch, which is as slow as its slowest call.
+func isQuick(call string, body Fields, size int) bool {
+	switch call {
+	case "kv:get", "kv:put", "kv:delete", "txn:run", "sessions:create", "sessions:end",
+		"locks:acquire", "locks:release", "locks:publish", "locks:get",
+		"idempotency:begin", "idempotency:complete", "idempotency:fail",
+		"queues:enqueue", "queues:ack", "queues:nack", "counters:add", "counters:set", "counters:get",
+		"sequences:next", "reservations:reserve", "reservations:confirm", "reservations:cancel":
+		return size <= batchBodyMax && body["wait_ms"] == nil && body["forever"] == nil
+	}
+	return false
+}
+
+// batcher sends the quick calls to one endpoint.
+type batcher struct {
+	address string
+	tls     *tls.Config // nil: plain text
+	headers string      // from the end of the path to the value of Content-Length
+	hold    time.Duration
+	isOff   atomic.Bool // after errNoBatches
+
+	mu      sync.Mutex
+	queue   []*queuedCall
+	timer   *time.Timer // ends the wait of the queue; nil if it is empty or overdue
+	flights int
+	idle    []*connection
+}
+
+// queuedCall is one try of a call. The mutex of the batcher guards flight and wasSent.
+type queuedCall struct {
+	call    string
+	body    []byte
+	flight  *flight // nil while it is in the queue
+	wasSent bool
+
+	done   chan struct{} // closed when answer and err are set
+	answer answer
+	err    error
+}
+
+// flight is one request.
+type flight struct {
+	calls   []*queuedCall
+	callers int         // that still wait for the answer
+	over    *connection // from the sending to the answer
+}
+
+type connection struct {
+	net.Conn
+	tcp    net.Conn // closing it never blocks, unlike closing TLS
+	flight *flight  // nil: idle
+}
+
+func newBatcher(endpoint, login string, config *tls.Config) *batcher {
+	at, _ := url.Parse(endpoint) // parseEndpoint has checked it
+	b := &batcher{address: at.Host, hold: holdMax}
+	if at.Scheme == "https" {
+		if b.tls = config.Clone(); config == nil {
+			b.tls = &tls.Config{}
+		}
+		b.tls.ServerName, b.tls.NextProtos = or(b.tls.ServerName, at.Hostname()), nil
+	}
+	b.headers = " HTTP/1.1\r\nHost: " + at.Host + "\r\nContent-Type: application/json\r\n"
+	if login != "" {
+		b.headers += "Authorization: " + login + "\r\n"
+	}
+	b.headers += "Content-Length: "
+	return b
+}
+
+// exchange sends a call once, and waits for its answer.
+func (b *batcher) exchange(ctx context.Context, call string, body []byte) (_ answer, sent bool, _ error) {
+	if ctx.Err() != nil {
+		return answer{}, false, ctx.Err()
+	}
+	q := &queuedCall{call: call, body: body, done: make(chan struct{})}
+	b.mu.Lock()
+	b.queue = append(b.queue, q)
+	b.dispatch(b.flights < flightsMax || len(b.queue) >= batchCallsMax)
+	select {
+	case <-q.done:
+		return q.answer, q.wasSent, q.err
+	case <-ctx.Done():
+	}
+
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	isThis := func(other *queuedCall) bool { return other == q }
+	f := q.flight
+	if f == nil {
+		b.queue = slices.DeleteFunc(b.queue, isThis)
+		return answer{}, false, ctx.Err()
+	}
+	if !q.wasSent {
+		f.calls = slices.DeleteFunc(slices.Clone(f.calls), isThis)
+	}
+	if f.callers--; f.callers == 0 && f.over != nil {
+		f.over.tcp.Close()
+	}
+	return answer{}, q.wasSent, ctx.Err()
+}
+
+// dispatch sends the next request if it is due, and sets the timer for the calls that remain. It
+// unlocks the mutex, and does not block.
+func (b *batcher) dispatch(isDue bool) {
+	var f *flight
+	if count := min(len(b.queue), batchCallsMax); isDue && count > 0 && b.flights < connectionsMax {
+		f = &flight{calls: b.queue[:count:count], callers: count}
+		b.queue = b.queue[count:]
+		for _, q := range f.calls {
+			q.flight = f
+		}
+		b.flights++
+	}
+	if len(b.queue) == 0 && b.timer != nil {
+		b.timer.Stop()
+		b.timer = nil
+	} else if len(b.queue) > 0 && b.timer == nil && b.flights < connectionsMax {
+		b.timer = time.AfterFunc(b.hold, func() {
+			b.mu.Lock()
+			b.timer = nil
+			b.dispatch(true)
+		})
+	}
+	switch last := len(b.idle) - 1; {
+	case f == nil:
+		b.mu.Unlock()
+	case last < 0:
+		b.mu.Unlock()
+		go b.connect(f)
+	default:
+		over := b.idle[last]
+		b.idle = b.idle[:last]
+		b.send(f, over)
+	}
+}
+
+// connect opens a connection for a flight, and then reads all answers that arrive on it.
+func (b *batcher) connect(f *flight) {
+	tcp, err := dialer.Dial("tcp", b.address)
+	over := &connection{Conn: tcp, tcp: tcp}
+	if err == nil {
+		defer tcp.Close()
+	}
+	if err == nil && b.tls != nil {
+		secure := tls.Client(tcp, b.tls)
+		tcp.SetDeadline(time.Now().Add(handshakeMax))
+		over.Conn, err = secure, secure.Handshake()
+	}
+	b.mu.Lock()
+	if err != nil || len(f.calls) == 0 {
+		b.finish(f, answer{}, err)
+		return
+	}
+	b.send(f, over)
+
+	for reader := bufio.NewReaderSize(over, 16<<10); ; {
+		// This also notices when the server closes an idle connection.
+		response, err := http.ReadResponse(reader, nil)
+		var whole answer
+		if err == nil {
+			whole, err = readAnswer(response)
+		}
+		b.mu.Lock()
+		f := over.flight
+		if f == nil {
+			b.idle = slices.DeleteFunc(b.idle, func(c *connection) bool { return c == over })
+			b.mu.Unlock()
+			return
+		}
+		over.flight, f.over = nil, nil
+		isUsable := err == nil && f.callers > 0 && !response.Close && response.StatusCode >= 200 &&
+			reader.Buffered() == 0
+		if isUsable {
+			b.idle = append(b.idle, over)
+		}
+		b.finish(f, whole, err)
+		if !isUsable {
+			return
+		}
+	}
+}
+
+// send unlocks the mutex, and writes the request of a flight. If that fails, so does the reader.
+func (b *batcher) send(f *flight, over *connection) {
+	f.over, over.flight = over, f
+	size := 0
+	for _, q := range f.calls {
+		q.wasSent = true
+		size += len(q.body) + 64
+	}
+	b.mu.Unlock()
+
+	call, body := f.calls[0].call, f.calls[0].body
+	if len(f.calls) > 1 {
+		call, body = "batch", append(make([]byte, 0, size), `{"calls":[`...)
+		for _, q := range f.calls {
+			body = append(append(append(body, `{"path":"/v1/`...), q.call...), `","body":`...)
+			body = append(append(body, q.body...), "},"...)
+		}
+		body = append(body[:len(body)-1], "]}"...)
+	}
+	head := "POST /v1/" + call + b.headers + strconv.Itoa(len(body)) + "\r\n\r\n"
+	write := func() {
+		over.SetDeadline(time.Now().Add(idleMax))
+		if _, err := over.Write(slices.Concat([]byte(head), body)); err != nil {
+			over.tcp.Close()
+		}
+	}
+	if len(body) <= batchBodyMax {
+		write() // it fits into the buffer of an idle connection
+	} else {
+		go write()
+	}
+}
+
+// finish unlocks the mutex, sends the calls that have waited, and gives each call of a flight its
+// answer.
+func (b *batcher) finish(f *flight, whole answer, err error) {
+	calls := f.calls
+	b.flights--
+	b.dispatch(true)
+
+	var batch struct {
+		Answers []struct {
+			Status int             `json:"status"`
+			Body   json.RawMessage `json:"body"`
+		} `json:"answers"`
+	}
+	if err == nil && len(calls) > 1 {
+		if whole.status == http.StatusNotFound {
+			b.isOff.Store(true)
+			err = errNoBatches
+		} else if whole.status == http.StatusOK &&
+			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Answers) != len(calls)) {
+			err = fmt.Errorf("status %d is not an answer of Tenure", whole.status)
+		}
+	}
+	for i, q := range calls {
+		q.answer, q.err = whole, err
+		if err == nil && batch.Answers != nil {
+			q.answer = answer{batch.Answers[i].Status, mediaReply, batch.Answers[i].Body}
+			if q.answer.status != http.StatusOK {
+				q.answer.media = mediaProblem
+			}
+		}
+		close(q.done)
+	}
+}
+
+func (b *batcher) closeIdle() {
+	b.mu.Lock()
+	defer b.mu.Unlock()
+	for _, over := range b.idle {
+		over.tcp.Close()
+	}
+	b.idle = nil
+}
