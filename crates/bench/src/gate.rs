@@ -64,6 +64,7 @@ pub(crate) async fn run(args: GateArgs) -> Result<()> {
                     "{name}: p50 {more:.2} ms more than nginx; a sync takes {sync:.2} ms: {:.1} syncs",
                     more / sync
                 );
+                eprintln!("{name}: {:.1} times the processor time of nginx", theirs.per_cpu() / ours.per_cpu());
             }
             _ => eprintln!("{name}: {:.2}x nginx per CPU second", ours.per_cpu() / theirs.per_cpu()),
         }

@@ -1,6 +1,6 @@
 //! `tenure-bench languages`: our client for each language beside its usual client of Redis.
 //!
-//! The programs stand beside the clients (`bench.py`, `bench.ts`, `cmd/bench`) and measure both in
+//! The programs are in the folders of the clients (`bench.py`, `bench.ts`, `cmd/bench`) and measure both in
 //! turn. Here are the two servers, each with a sync for every write, and the table.
 
 use crate::member::{Folder, free_port};
@@ -19,7 +19,7 @@ pub(crate) struct LanguagesArgs {
     #[arg(long, default_value = "4s", value_parser = duration)]
     duration: Duration,
     /// Callers at once, comma separated: each count is measured
-    #[arg(long, value_delimiter = ',', default_value = "1,16")]
+    #[arg(long, value_delimiter = ',', default_value = "1,32")]
     clients: Vec<usize>,
     /// A language, and the command that measures its clients
     #[arg(required = true, value_name = "NAME=COMMAND", value_parser = program)]
@@ -42,8 +42,10 @@ struct Measured {
 
 pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
     let program = args.tenure.program()?;
-    println!("| client | callers | call | Tenure, calls/s | Redis, calls/s | Tenure, p50 ms | Redis, p50 ms |");
-    println!("|---|---|---|---|---|---|---|");
+    println!(
+        "| client | callers | call | Tenure, calls/s | Redis, calls/s | factor | Tenure, p50 ms | Redis, p50 ms |"
+    );
+    println!("|---|---|---|---|---|---|---|---|");
     for (language, command) in &args.programs {
         for &clients in &args.clients {
             let (folder, port) = (Folder::new("languages")?, free_port()?);
@@ -63,14 +65,18 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
             ensure!(done.status.success(), "{line}: {}{said}", String::from_utf8_lossy(&done.stderr));
             let measured: Vec<Measured> =
                 said.lines().map(serde_json::from_str).collect::<Result<_, _>>().with_context(|| line.clone())?;
-            for work in ["put", "get"] {
+            for work in ["put", "lock", "once", "get"] {
                 let of = |peer: &str| measured.iter().find(|it| it.peer == peer && it.work == work);
                 let (Some(ours), Some(theirs)) = (of("tenure"), of("redis")) else {
                     anyhow::bail!("{line}: it did not measure each {work}: {said}")
                 };
                 println!(
-                    "| {language} | {clients} | {work} | {:.0} | {:.0} | {:.2} | {:.2} |",
-                    ours.per_second, theirs.per_second, ours.p50_ms, theirs.p50_ms
+                    "| {language} | {clients} | {work} | {:.0} | {:.0} | {:.1} | {:.2} | {:.2} |",
+                    ours.per_second,
+                    theirs.per_second,
+                    theirs.per_second / ours.per_second,
+                    ours.p50_ms,
+                    theirs.p50_ms
                 );
             }
         }

@@ -65,11 +65,11 @@ async fn puts(table: &mut Table, programs: &Programs, duration: Duration) -> Res
     table.below("put p50, 1 client (floor x 1.5)", "ms", ours.p(0.5), theirs.p(0.5), floor * 1.5);
 
     let (ours, theirs) = put(64).await?;
-    table.at_least("put 256 B, 64 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 2.0);
+    table.at_least("put 256 B, 64 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 4.0);
     table.at_most("put p99, 64 clients", "ms", ours.p(0.99), theirs.p(0.99), 1.0);
 
     let (ours, theirs) = put(256).await?;
-    table.at_least("put 256 B, 256 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 1.8);
+    table.at_least("put 256 B, 256 clients", PER_CPU, ours.per_cpu(), theirs.per_cpu(), 4.0);
     table.at_most("put p99, 256 clients", "ms", ours.p(0.99), theirs.p(0.99), 1.0);
 
     let member = Member::start(Kind::Tenure, programs).await?;
@@ -93,7 +93,7 @@ async fn reads(table: &mut Table, programs: &Programs, duration: Duration) -> Re
         Ok([get64, get256, range, native].map(|figures| figures.per_cpu()))
     })
     .await?;
-    table.at_least("linearizable get, 64 clients", PER_CPU, ours[0], theirs[0], 1.8);
+    table.at_least("linearizable get, 64 clients", PER_CPU, ours[0], theirs[0], 3.0);
     table.at_least("linearizable get, 256 clients", PER_CPU, ours[1], theirs[1], 1.8);
     table.at_least("range of 10,000 keys", "keys/server CPU s", ours[2], theirs[2], 4.0);
     table.at_least("native get, 256 callers", PER_CPU, ours[3], theirs[3], 8.0);
@@ -181,7 +181,7 @@ async fn snapshot_under_load(table: &mut Table, member: &mut Member, duration: D
 
 async fn empty(table: &mut Table, programs: &Programs) -> Result<()> {
     let (ours, theirs) = (empty_server(Kind::Tenure, programs).await?, empty_server(Kind::Etcd, programs).await?);
-    table.below("empty: start to first write", "ms", ours[0], theirs[0], 100.0);
+    table.below("empty: start to first write", "ms", ours[0], theirs[0], 12.0);
     table.below("empty: resident memory", "MiB", ours[1], theirs[1], 20.0);
     table.below("empty: idle processor", "% of a core", ours[2], theirs[2], 0.3);
     Ok(())

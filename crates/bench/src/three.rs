@@ -77,8 +77,8 @@ pub(crate) async fn run(programs: &Programs, duration: Duration, settings: &Sett
     for cell in <Cell as clap::ValueEnum>::value_variants() {
         if settings.cells.is_empty() || settings.cells.contains(cell) {
             match cell {
-                Cell::Put64 => run.steady("put 256 B, 64 clients", 64, 2.0, async |_, t| load::put(t).await).await,
-                Cell::Put256 => run.steady("put 256 B, 256 clients", 256, 1.8, async |_, t| load::put(t).await).await,
+                Cell::Put64 => run.steady("put 256 B, 64 clients", 64, 4.0, async |_, t| load::put(t).await).await,
+                Cell::Put256 => run.steady("put 256 B, 256 clients", 256, 4.0, async |_, t| load::put(t).await).await,
                 Cell::Native => run.steady("native put 256 B, 256 callers", 256, 6.0, native_put).await,
                 Cell::Get64 => {
                     run.steady("linearizable get, 64 clients", 64, 1.8, async |_, t| load::get(t).await).await;
