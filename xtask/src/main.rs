@@ -37,7 +37,7 @@ Usage: cargo xtask <chore>
   deny              licences, bans and sources of every dependency
   dist [ARGS]       builds the packages in target/dist; `--binary FILE` uses that program
   packages [FILE]   installs each package into an empty system and tests it; needs root
-  bench [ARGS]      prints the table of docs/performance.md, in comparison with the real etcd
+  bench [ARGS]      compares everything that etcd can do too with the real etcd
   proof NAME        a long test; `test` runs a short form of most
 
 Proofs:
@@ -45,6 +45,8 @@ Proofs:
   gate              500 clients repeat one request while connections are cut and the gate is killed, twenty times
   objects           guarded objects in a real store, with workers that are frozen in the middle of a write
   page              the page with 10,000 locks and 100,000 jobs, and 3,000 changes a second for a minute
+  speed             prints the first tables of docs/performance.md: beside nginx, the clients of Redis, and etcd
+  steps             counts the steps of every call, with 100,000 things of every kind
   members           10,000 simulated clusters: an hour or more
   faults            three real members under every fault, for half an hour; needs root
   kills             500 rounds of kill -9 under load by the real etcd client
@@ -121,6 +123,10 @@ fn proof(tally: &mut Tally, name: &str) -> bool {
         // The test builds its object store itself.
         "objects" => tally.step("guarded objects", |t| t.cargo("test --test objects", &ALL)),
         "page" => browse(tally, "the page at scale", &["-s", "tests/page/test_scale.py"], "1"),
+        "speed" => speed(tally),
+        "steps" => tally.step("the steps of every call", |t| {
+            t.clone().with("TENURE_THINGS", "100000").cargo("test --package tenure-machine --test it steps::", &[])
+        }),
         "members" => sim(tally, &["cluster", "--seeds", "10000"]),
         "faults" => cluster(tally, "three members under every fault, for half an hour", &["-duration", "30m"]),
         "kills" => kill_loop(tally, "500", "30m"),
@@ -151,16 +157,19 @@ fn proof(tally: &mut Tally, name: &str) -> bool {
     true
 }
 
-/// Cheap checks come first, so that a small mistake is reported within a minute.
+/// Cheap checks come first, so that a small mistake is reported within a minute. Work that depends on
+/// no clock runs beside work that mostly waits.
 fn test(tally: &mut Tally) {
-    tools::install_missing(tally);
     formatting(tally);
     tidy(tally);
-    let mut builds = false;
-    tally.step("build, with clippy", |t| {
-        let built = t.cargo("build --keep-going --bins --tests --examples", &ALL);
-        builds = built.is_ok();
-        built
+    let builds = tally.together(prepare, |tally| {
+        let mut builds = false;
+        tally.step("build, with clippy", |t| {
+            let built = t.cargo("build --keep-going --bins --tests --examples", &ALL);
+            builds = built.is_ok();
+            built
+        });
+        builds
     });
     // Everything else runs the built programs.
     if !builds {
@@ -168,7 +177,6 @@ fn test(tally: &mut Tally) {
     }
     let codegen = ours(tally, "tenure-codegen");
     tally.step("generated code is fresh", |t| t.command(&codegen, &["--check"]));
-    tally.step("documentation", |t| t.clone().with("RUSTDOCFLAGS", "-D warnings").cargo("doc --no-deps", &ALL));
     deny(tally, false);
     tally.step("unit, script and integration tests", |t| {
         let Some(validator) = tools::openapi_validator(t) else {
@@ -183,19 +191,35 @@ fn test(tally: &mut Tally) {
         t.cargo("test --no-fail-fast --bins --tests", &ALL)
     });
     tally.step("examples of the documentation", |t| t.cargo("test --no-fail-fast --doc", &ALL));
-    for chore in ["page", "sim", "diff-etcd"] {
-        run(tally, chore, &[]);
-    }
+    page(tally);
+    run(tally, "diff-etcd", &[]);
     e2e(tally, "a sample of etcd's own end-to-end tests", &["-sample", "-minimal"]);
-    clients(tally);
+    let computing = |tally: &mut Tally| {
+        tally.step("documentation", |t| t.nice().with("RUSTDOCFLAGS", "-D warnings").cargo("doc --no-deps", &ALL));
+        sim(tally, &["ci"]);
+    };
+    tally.together(computing, |tally| {
+        clients(tally);
+        run(tally, "zookeeper", &[]);
+        run(tally, "consul", &[]);
+    });
     own_clients(tally);
-    run(tally, "zookeeper", &[]);
-    run(tally, "consul", &[]);
     let member = ours(tally, "tenure");
     dist::test(tally, &member, true);
     kill_loop(tally, "15", "170s");
     cluster(tally, "the cluster suite notices what is wrong", &["-selfcheck"]);
     cluster(tally, "three members under every fault, for a minute", &["-duration", "1m"]);
+}
+
+/// Installs the tools of the suites ahead of time. A suite tries again if its tool is missing, and
+/// reports the failure.
+fn prepare(tally: &mut Tally) {
+    tools::install_missing(tally);
+    tally.step("the tools of the suites", |t| {
+        tools::install_all(t);
+        Outcome::ok()
+    });
+    build_etcd(tally);
 }
 
 fn quick(tally: &mut Tally) {
@@ -216,7 +240,7 @@ fn tidy(tally: &mut Tally) {
 
 fn sim(tally: &mut Tally, args: &[&str]) {
     let simulator = ours(tally, "tenure-sim");
-    tally.step("simulated members", |t| t.command(&simulator, args));
+    tally.step("simulated members", |t| t.nice().command(&simulator, args));
 }
 
 fn page(tally: &mut Tally) {
@@ -324,12 +348,35 @@ fn e2e(tally: &mut Tally, name: &str, args: &[&str]) {
 
 fn bench(tally: &mut Tally, rest: &[&str]) {
     if build_etcd(tally) {
-        tally.step("release build", |t| t.cargo("build --release", &[]));
-        tally.step("bench", |t| {
-            let etcd = built("etcd");
-            let args = [&["--etcd", &etcd], rest].concat();
-            t.cargo("run --release --package tenure-bench -- compare", &args)
-        });
+        measure(tally, "beside etcd", &[&["compare", "--etcd", &built("etcd")], rest].concat());
+    }
+}
+
+fn speed(tally: &mut Tally) {
+    tools::install_missing(tally);
+    measure(tally, "the gate beside nginx", &["gate"]);
+    if tally.quiet_step("the programs that measure the clients", tools::client_benches) {
+        let python = root().join("target/tools/python/bin/python3").display().to_string();
+        let programs = [
+            format!("Python={python} clients/python/bench.py"),
+            format!("asyncio={python} clients/python/bench.py --asyncio"),
+            "Node=node clients/typescript/build/bench.js".to_owned(),
+            format!("Go={}", built("go-bench")),
+        ];
+        let args: Vec<&str> =
+            ["languages", "--duration", "3"].into_iter().chain(programs.iter().map(String::as_str)).collect();
+        measure(tally, "our clients beside those of Redis", &args);
+    }
+    bench(tally, &["--only", "empty,put,get"]);
+    bench(tally, &["--members", "3", "--cells", "put64,put256,get64"]);
+}
+
+/// Runs `tenure-bench` on the program that a user would build.
+fn measure(tally: &mut Tally, name: &str, args: &[&str]) {
+    // Without clippy, so that this is the same build as `cargo build --release`.
+    let build = |t: &Runner, package| t.command(env!("CARGO"), &["build", "--release", "--package", package]);
+    if tally.quiet_step("release build", |t| build(t, "tenure").and(|| build(t, "tenure-bench"))) {
+        tally.step(name, |t| t.command(&root().join("target/release/tenure-bench").display().to_string(), args));
     }
 }
 

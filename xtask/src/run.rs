@@ -1,13 +1,18 @@
 //! Runs programs as steps, and counts the test results that they print.
 
-use std::io::{BufRead as _, BufReader, IsTerminal as _, Read, Write as _};
+use std::collections::VecDeque;
+use std::io::{BufRead as _, BufReader, IsTerminal as _, Read, Write};
 use std::path::PathBuf;
 use std::process::{Command, ExitCode, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 /// How long the output of a step is read after its end.
 const LAST_WORDS: Duration = Duration::from_secs(10);
+
+/// The lines of a failed step that are repeated at the end.
+const LAST_LINES: usize = 25;
 
 /// The flag that `cargo clippy -- -D warnings` passes to the compiler.
 const DENY_WARNINGS: &str = "-Dwarnings__CLIPPY_HACKERY__";
@@ -18,6 +23,23 @@ pub(crate) fn root() -> PathBuf {
     here.parent().map_or(here.clone(), PathBuf::from)
 }
 
+/// Standard output, or a buffer for steps that run in the background.
+#[derive(Default, Clone)]
+struct Output(Option<Arc<Mutex<Vec<u8>>>>);
+
+impl Write for Output {
+    fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
+        match &self.0 {
+            Some(buffer) => buffer.lock().unwrap_or_else(PoisonError::into_inner).write(bytes),
+            None => std::io::stdout().write(bytes),
+        }
+    }
+
+    fn flush(&mut self) -> std::io::Result<()> {
+        std::io::stdout().flush()
+    }
+}
+
 /// The result of a step, with the number of tests in its output.
 #[derive(Default)]
 pub(crate) struct Outcome {
@@ -26,6 +48,7 @@ pub(crate) struct Outcome {
     /// The names of failed tests, as printed by test runners.
     names: Vec<String>,
     complaint: Option<String>,
+    last_lines: VecDeque<String>,
 }
 
 impl Outcome {
@@ -53,28 +76,59 @@ pub(crate) struct Tally {
     passed: u64,
     failed: u64,
     failures: Vec<String>,
+    /// The last lines of each failed step, because a reader may only see the end of a long log.
+    details: String,
     done: Vec<String>,
+    output: Output,
 }
 
 impl Tally {
     /// Runs a step and counts it. If the step reports tests of its own, those are counted instead.
     pub(crate) fn step(&mut self, name: &str, step: impl FnOnce(&Runner) -> Outcome) {
-        println!("\n== {name}");
+        let _ = writeln!(self.output, "\n== {name}");
         let began = Instant::now();
-        let outcome = step(&Runner::default());
+        let outcome = step(&self.runner());
         self.passed += outcome.passed;
         self.failed += outcome.failed;
         if outcome.failed > 0 {
             self.failures.push(format!("{name}: {}", outcome.complaint.as_deref().unwrap_or("tests failed")));
             self.failures.extend(outcome.names.into_iter().map(|test| format!("  {test}")));
+            self.details += &format!("The end of \"{name}\":\n");
+            self.details.extend(outcome.last_lines.iter().map(|line| format!("  | {line}\n")));
         }
-        println!(
+        let _ = writeln!(
+            self.output,
             "== {name}: {} passed, {} failed in {:.0} s",
             outcome.passed,
             outcome.failed,
             began.elapsed().as_secs_f64()
         );
-        let _ = std::io::stdout().flush();
+    }
+
+    /// Runs two sequences of steps at the same time. The output of `background` is shown after that
+    /// of `foreground`.
+    pub(crate) fn together<T>(
+        &mut self,
+        background: impl FnOnce(&mut Self) + Send,
+        foreground: impl FnOnce(&mut Self) -> T,
+    ) -> T {
+        let buffer = Arc::new(Mutex::new(Vec::new()));
+        let mut other = Self { output: Output(Some(buffer.clone())), done: self.done.clone(), ..Self::default() };
+        let result = std::thread::scope(|scope| {
+            scope.spawn(|| background(&mut other));
+            foreground(self)
+        });
+        let _ = self.output.write_all(&buffer.lock().unwrap_or_else(PoisonError::into_inner));
+        self.passed += other.passed;
+        self.failed += other.failed;
+        self.failures.extend(other.failures);
+        self.details += &other.details;
+        self.done.extend(other.done);
+        result
+    }
+
+    fn runner(&self) -> Runner {
+        Runner { output: self.output.clone(), ..Runner::default() }
     }
 
     /// A step that other steps need. It runs once, and is only printed if it fails.
@@ -82,7 +136,7 @@ impl Tally {
         if self.done.iter().any(|d| d == name) {
             return true;
         }
-        let outcome = step(&Runner::default());
+        let outcome = step(&self.runner());
         if outcome.failed > 0 {
             self.failed += 1;
             self.failures.push(format!("{name}: {}", outcome.complaint.as_deref().unwrap_or("failed")));
@@ -93,7 +147,7 @@ impl Tally {
     }
 
     pub(crate) fn close(self) -> ExitCode {
-        println!();
+        print!("\n{}", self.details);
         for failure in &self.failures {
             println!("FAILED {failure}");
         }
@@ -107,6 +161,8 @@ impl Tally {
 pub(crate) struct Runner {
     folder: Option<String>,
     environment: Vec<(String, String)>,
+    output: Output,
+    is_nice: bool,
 }
 
 impl Runner {
@@ -117,6 +173,11 @@ impl Runner {
     pub(crate) fn with(mut self, name: &str, value: &str) -> Self {
         self.environment.push((name.to_owned(), value.to_owned()));
         self
+    }
+
+    /// Programs only get the processor time that others leave.
+    pub(crate) fn nice(&self) -> Self {
+        Self { is_nice: true, ..self.clone() }
     }
 
     /// Compiles with clippy, so that its lints do not need a second build. In CI, incremental data
@@ -136,12 +197,15 @@ impl Runner {
     /// Runs a program to its end, shows its output, and counts the totals in it. An exit code other
     /// than 0 is a failure in any case.
     pub(crate) fn command(&self, program: &str, args: &[&str]) -> Outcome {
-        let mut command = Command::new(program);
+        let mut command = Command::new(if self.is_nice { "nice" } else { program });
+        if self.is_nice {
+            command.args(["-n", "19", program]);
+        }
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped());
         command.current_dir(self.folder.as_ref().map_or_else(root, |f| root().join(f)));
         command.envs(self.environment.iter().map(|(n, v)| (n, v)));
         // A process that a step has left running must not keep our own output open.
-        if !std::io::stderr().is_terminal() {
+        if !std::io::stderr().is_terminal() || self.output.0.is_some() {
             command.stderr(Stdio::piped());
         }
         let mut child = match command.spawn() {
@@ -152,13 +216,16 @@ impl Runner {
         let (counted, results) = mpsc::channel();
         if let Some(mut errors) = child.stderr.take() {
             let reading = counted.clone();
+            let mut to: Box<dyn Write + Send> =
+                if self.output.0.is_some() { Box::new(self.output.clone()) } else { Box::new(std::io::stderr()) };
             std::thread::spawn(move || {
-                let _ = std::io::copy(&mut errors, &mut std::io::stderr());
+                let _ = std::io::copy(&mut errors, &mut to);
                 drop(reading);
             });
         }
         if let Some(output) = child.stdout.take() {
-            std::thread::spawn(move || counted.send(count_totals(output)));
+            let to = self.output.clone();
+            std::thread::spawn(move || counted.send(count_totals(output, to)));
         }
         let status = match child.wait() {
             Ok(status) => status,
@@ -184,16 +251,20 @@ impl Runner {
 
 /// Copies the output, adds up the totals that test runners print, and keeps the names of failed
 /// tests, which are repeated at the end.
-fn count_totals(output: impl Read) -> Outcome {
+fn count_totals(output: impl Read, mut to: Output) -> Outcome {
     let (mut lines, mut bytes) = (BufReader::new(output), Vec::new());
     let mut counted = Outcome::default();
     while lines.read_until(b'\n', &mut bytes).is_ok_and(|n| n > 0) {
-        let _ = std::io::stdout().write_all(&bytes);
+        let _ = to.write_all(&bytes);
         let line = String::from_utf8_lossy(&bytes);
         let (passed, failed) = totals(&line).unwrap_or_default();
         counted.passed += passed;
         counted.failed += failed;
         counted.names.extend(failed_test(&line).map(str::to_owned));
+        if counted.last_lines.len() == LAST_LINES {
+            counted.last_lines.pop_front();
+        }
+        counted.last_lines.push_back(line.trim_end().chars().take(200).collect());
         bytes.clear();
     }
     counted

@@ -41,6 +41,16 @@ pub(crate) fn install_missing(tally: &mut Tally) {
     });
 }
 
+/// Downloads what `cargo xtask test` needs from the package managers of other languages.
+pub(crate) fn install_all(t: &Runner) {
+    for install in [openapi_validator, gate_tools, page_tests, etcd3, etcd3_py, own_python, kazoo, python_consul] {
+        install(t);
+    }
+    jars(t, "jetcd", "tests/clients/java");
+    node_modules(t, "tests/clients/node", "etcd3");
+    node_modules(t, "tests/zookeeper/node", "node-zookeeper-client");
+}
+
 /// A database that keeps its replicas in step through ZooKeeper. Debian has it.
 pub(crate) fn clickhouse(t: &Runner) -> Outcome {
     debian(t, "clickhouse-server", "clickhouse-server")
@@ -109,6 +119,17 @@ pub(crate) fn etcd3_py(t: &Runner) -> Option<String> {
 /// The folder with the Python client of this repository and the dependencies of its tests.
 pub(crate) fn own_python(t: &Runner) -> Option<String> {
     python(t, "python", "mypy", &["--editable", "clients/python[test]"])
+}
+
+/// Installs Redis, and builds the programs that compare our clients with its clients.
+pub(crate) fn client_benches(t: &Runner) -> Outcome {
+    let Some(python) = own_python(t) else { return Outcome::failed("the client for Python could not be installed") };
+    let typescript = t.in_folder("clients/typescript");
+    debian(t, "redis-server", "redis-server")
+        .and(|| t.command(&format!("{python}/bin/pip"), &["install", "--quiet", "redis==8.2.1"]))
+        .and(|| typescript.command("npm", &["ci", "--silent"]))
+        .and(|| typescript.command("npm", &["run", "--silent", "build"]))
+        .and(|| build_go(&t.in_folder("clients/go/cmd/bench"), ".", "go-bench"))
 }
 
 /// The client kazoo for ZooKeeper, with the tests that it ships.
