@@ -39,7 +39,7 @@ def run(folder, test, tries=5):
             os.killpg(process.pid, signal.SIGKILL)
         log.seek(0)
         output = log.read()
-    # The test looks for a free block at random, and gives up after ten tries. It has not begun then.
+    # Before it begins, the test looks for a free block at random, and gives up after ten tries.
     if "freeport: cannot allocate port block" in output and tries > 1:
         return run(folder, test, tries - 1)
     return None if status == 0 and f"--- PASS: {test} " in output else output

@@ -157,8 +157,8 @@ fn proof(tally: &mut Tally, name: &str) -> bool {
     true
 }
 
-/// Cheap checks come first, so that a small mistake is reported within a minute. Work that depends on
-/// no clock runs beside work that mostly waits.
+/// Cheap checks come first, so that a small mistake is reported within a minute. Work that depends
+/// on no clock runs beside work that mostly waits.
 fn test(tally: &mut Tally) {
     formatting(tally);
     tidy(tally);

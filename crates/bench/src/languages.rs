@@ -1,7 +1,7 @@
 //! `tenure-bench languages`: our client for each language beside its usual client of Redis.
 //!
-//! The programs are in the folders of the clients (`bench.py`, `bench.ts`, `cmd/bench`) and measure both in
-//! turn. Here are the two servers, each with a sync for every write, and the table.
+//! The programs are in the folders of the clients (`bench.py`, `bench.ts`, `cmd/bench`) and
+//! measure both in turn. This starts the two servers, each with a sync for every write.
 
 use crate::member::{Folder, free_port};
 use crate::peers::servers::{Engine, Server};

@@ -25,6 +25,7 @@ use prost_reflect::{
 };
 use serde::Serialize as _;
 
+use self::batch::BatchCall;
 use self::problem::{problem_response, problem_response_as};
 use self::stream::{Requests, stream_response};
 use crate::call::{Answer, Call, Code, Face, Method, Status, UnaryFn, hold_arriving, too_slow, unanswered};
@@ -260,7 +261,7 @@ pub(crate) async fn serve(app: &Arc<App>, request: Request<Body>, peer: Peer) ->
     }
     if path == batch::PATH {
         // Boxed, so that the future of a single call stays small.
-        let served = Box::pin(batch::serve(app, request, peer)).await;
+        let served = Box::pin(run_batch(app, request, peer)).await;
         return served.unwrap_or_else(|status| problem_response(&status, app.health.cluster()));
     }
     match app.transcoder().find(&verb, &path) {
@@ -349,6 +350,58 @@ async fn run(
             None => unary(app, rule, method, call, message).await,
         },
     }
+}
+
+async fn run_batch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Result<Response<Body>, Status> {
+    let (head, body) = request.into_parts();
+    if head.method != Verb::POST {
+        return Ok(wrong_verb(&[&Verb::POST]));
+    }
+    fields::no_query(head.uri.query())?;
+    let for_one_call = [IDEMPOTENCY_KEY, header::IF_MATCH, header::IF_NONE_MATCH];
+    if let Some(name) = for_one_call.iter().find(|name| head.headers.contains_key(*name)) {
+        return Err(Status::invalid_argument(format!("a batch cannot have `{name}`: set it in the body of each call")));
+    }
+    let call = Call { gathers: true, ..call_of(Face::NativeJson, head.headers, peer)? };
+    let (mut held, timeout, max) = (None, app.config.request_timeout, batch::BODY_BYTES_MAX);
+    let Ok(text) = tokio::time::timeout(timeout, read_whole(body, max, &call.share, &mut held)).await else {
+        return Ok(incomplete(Face::NativeJson, timeout));
+    };
+    let text = text?.map_err(|len| too_large(len, max))?;
+    hold_arriving(&mut held, &call.share, text.len())?;
+    let parse = || batch::parse(&text);
+    let calls = if text.len() > LARGE { reading::in_turn(parse).await? } else { parse()? };
+    let calls = calls.into_iter().map(|one| run_in_batch(app, one, call.clone())).collect();
+    let answers = reading::run(Box::pin(batch::answer_all(calls, &call.share, app.health.cluster())), text.len());
+    Ok(json_response(match held {
+        Some(held) => account::with_call(held, answers).await,
+        None => answers.await,
+    }))
+}
+
+/// The response to a call of a batch, and whether the call only reads.
+async fn run_in_batch(app: &Arc<App>, one: BatchCall<'_>, mut call: Call) -> Result<(Response<Body>, bool), Status> {
+    let verb = one.method.as_deref().map_or(Ok(Verb::POST), str::parse);
+    let verb = verb.map_err(|_| Status::invalid_argument("`method` must be GET, POST, PUT or DELETE"))?;
+    let (path, query) = one.path.split_once('?').map_or((&*one.path, None), |(path, query)| (path, Some(query)));
+    let (rule, variables) = match app.transcoder().find(&verb, path) {
+        Found::Rule(rule, variables) if rule.face == Face::NativeJson => (rule, variables),
+        Found::OtherVerbs(verbs) => return Ok((wrong_verb(&verbs), false)),
+        _ => return Err(Status::not_found("Not Found")),
+    };
+    if let Some(key) = &one.idempotency_key {
+        let key = HeaderValue::try_from(key).map_err(|_| Status::invalid_argument("`idempotency_key` is not text"))?;
+        call.metadata.insert(IDEMPOTENCY_KEY, key);
+    }
+    let body = one.body.map_or("", |body| body.get());
+    let message = native_request(rule, &variables, query, &call.metadata, body.as_bytes())?;
+    let Some(Method::Unary(method)) = app.router.find(&rule.grpc_path).filter(|_| !batch::may_wait(&message)) else {
+        return Err(Status::invalid_argument("a batch cannot have a stream or a call that may wait: send it alone"));
+    };
+    let is_read = message.descriptor().get_field_by_name("request").is_none();
+    let message = Bytes::from(message.encode_to_vec());
+    check_size(message.len(), app.config.message_bytes_max_of(&rule.grpc_path))?;
+    Ok((unary(app, rule, method, call, message).await?, is_read))
 }
 
 fn call_of(face: Face, metadata: HeaderMap, peer: Peer) -> Result<Call, Status> {
