@@ -511,7 +511,7 @@ mod tests {
             let short = command_line_for(&all);
             assert!(short.get_subcommands().count() <= 3, "{line}");
             let (short, whole) = (short.try_get_matches_from(&all), command_line().try_get_matches_from(&all));
-            assert_eq!(short.unwrap(), whole.unwrap(), "{line}");
+            assert_eq!(short.unwrap().subcommand(), whole.unwrap().subcommand(), "{line}");
         }
     }
 

@@ -630,7 +630,7 @@ fn a_flipped_byte_of_the_log_is_named_and_never_served() {
         assert_eq!(put.status, 200);
     }
     server.stop();
-    let segment = segments(&server.data).pop().unwrap();
+    let segment = segments(&server.data).remove(0);
     let name = segment.file_name().unwrap().to_str().unwrap().to_owned();
     for at in [5_000, 60_000, 150_000] {
         let whole = flip(&segment, at);
@@ -654,7 +654,7 @@ fn a_segment_that_was_cut_short_is_refused() {
     server.stop();
     // Segments have their full size from the beginning. A shorter one comes from a bad copy or a
     // repaired file system.
-    let segment = segments(&server.data).pop().unwrap();
+    let segment = segments(&server.data).remove(0);
     let whole = fs::read(&segment).unwrap();
     fs::write(&segment, &whole[..100_000]).unwrap();
     let (code, text) = refused(&server.data, &[]);

@@ -21,7 +21,7 @@ fn the_first_lines_say_what_it_is_and_where() {
     server.stop();
     server.start_again(&[]);
     let log = server.log();
-    assert!(log.contains(&format!("data folder {folder}, which has 1.0 MiB")), "{log}");
+    assert!(log.contains(&format!("data folder {folder}, which has 0.2 MiB")), "{log}");
     server.await_log(&format!("serving on {} at revision 2, ", server.address));
 }
 

@@ -528,7 +528,7 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
     let mut rig = Rig::new(Config { disk_reserve_bytes: 1 << 20, ..config(1) });
     let done = Txn { request: Some(RequestId::Uuid([7; 16])), ..put("k", b"v") };
     rig.ok(done.clone());
-    rig.disk.set_capacity(3 << 19);
+    rig.disk.set_capacity(3 << 18);
     rig.pass(REFRESH_MS);
     assert_eq!(rig.member.submit(put("l", b"v")), Err(Refusal::DiskFull));
     assert!(rig.run(done).replayed, "a completed request gets its first answer");
