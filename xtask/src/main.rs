@@ -373,7 +373,7 @@ fn speed(tally: &mut Tally) {
 
 /// Runs `tenure-bench` on the program that a user would build.
 fn measure(tally: &mut Tally, name: &str, args: &[&str]) {
-    // Without clippy, so that this is the same build as `cargo build --release`.
+    // Without clippy, as a user would build it.
     let build = |t: &Runner, package| t.command(env!("CARGO"), &["build", "--release", "--package", package]);
     if tally.quiet_step("release build", |t| build(t, "tenure").and(|| build(t, "tenure-bench"))) {
         tally.step(name, |t| t.command(&root().join("target/release/tenure-bench").display().to_string(), args));
