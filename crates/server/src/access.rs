@@ -26,7 +26,7 @@ use std::os::unix::fs::OpenOptionsExt as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use http::header::AUTHORIZATION;
+use http::header::{AUTHORIZATION, HeaderValue};
 use ring::hmac;
 use tenure_machine::{AccessMode, Call as Change, Kind, Look, NamespaceId, Op, Proof, Refusal, Txn};
 
@@ -53,6 +53,9 @@ pub(crate) struct Logins {
 /// Anyone who can read the data folder may do everything, so a lost password does not lock the
 /// operator out.
 const ADMIN_FILE: &str = "admin.token";
+/// How long a call waits to learn whether access control is still off. Stale reads must work
+/// without a majority, so the call continues after this time.
+const CATCH_UP: Duration = Duration::from_secs(2);
 
 impl Logins {
     /// `address` is where this member serves clients, for programs that read the file.
@@ -152,6 +155,11 @@ fn need(path: &str) -> Option<Need> {
     })
 }
 
+/// The token, or the name and password, that a caller has sent.
+fn credentials(call: &Call) -> Option<&HeaderValue> {
+    call.metadata.get("token").or_else(|| call.metadata.get(AUTHORIZATION))
+}
+
 impl Context {
     /// The same context for the work of this member.
     pub(crate) fn into_member(mut self) -> Self {
@@ -164,6 +172,11 @@ impl Context {
         self.audited.clone_from(&call.audited);
         self.peer = call.peer;
         self.handle.gathers = call.gathers;
+        // The caller may have logged in at a member that already knows that access control is on.
+        // Taken for anonymous here, it would be refused as soon as this member learns that, too.
+        if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {
+            let _ = tokio::time::timeout(CATCH_UP, self.catch_up()).await;
+        }
         let mode = self.access.borrow().mode;
         let is_near = || call.peer.is_none_or(|peer| peer.ip().to_canonical().is_loopback());
         if self.settings.needs_users && mode != AccessMode::On && !is_near() {
@@ -242,8 +255,7 @@ impl Context {
 
     /// Identifies the caller of a call.
     async fn identify(&self, call: &Call) -> Result<Who, Unknown> {
-        let sent = call.metadata.get("token").or_else(|| call.metadata.get(AUTHORIZATION));
-        let Some(sent) = sent else {
+        let Some(sent) = credentials(call) else {
             return Ok(call.certified.as_deref().map_or(Who::Anonymous, Who::certified));
         };
         let sent = sent.to_str().map_err(|_| Unknown::Token)?;

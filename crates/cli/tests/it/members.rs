@@ -1,11 +1,13 @@
 //! Clusters of real processes: started together, changed by `tenure member`, and observed by
 //! `tenure status`.
 
+use std::io::Write as _;
+use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
 use std::time::Duration;
 
-use crate::common::{Server, free_address, json, ok, tenure, wait_for};
-use serde_json::Value;
+use crate::common::{Server, free_address, http, json, ok, tenure, wait_for};
+use serde_json::{Value, json};
 
 const LIMIT: Duration = Duration::from_secs(30);
 
@@ -127,6 +129,39 @@ fn a_member_that_the_majority_needs_is_not_removed() {
 #[test]
 fn a_frozen_member_counts_as_down() {
     only_the_lost_one_is_removed(|server| server.freeze());
+}
+
+/// Three members, the leader first.
+fn leader_first() -> Vec<Member> {
+    let (mut members, _) = three();
+    ok(members[0].address(), &["put", "k", "v"]);
+    let leader = leader(members[0].address());
+    members.sort_by_key(|member| member.name != leader);
+    members
+}
+
+#[test]
+fn a_member_that_has_not_heard_of_access_control_accepts_a_login() {
+    let members = leader_first();
+    let (leader, late) = (members[0].address(), &members[2]);
+    let post = |call: &str, body: Value| {
+        let answer = http(leader, "POST", call, "content-type: application/json\r\n", body.to_string().as_bytes());
+        serde_json::from_str::<Value>(&answer.unwrap().body).unwrap()
+    };
+    post("/v3/auth/user/add", json!({"name": "root", "password": "secret"}));
+    post("/v3/auth/user/grant", json!({"user": "root", "role": "root"}));
+    late.server.freeze();
+    post("/v3/auth/enable", json!({}));
+    let login = post("/v3/auth/authenticate", json!({"name": "root", "password": "secret"}));
+    let token = login["token"].as_str().unwrap_or_else(|| panic!("{login}"));
+    // The request is there when the member wakes up, before it has applied anything.
+    let mut stream = TcpStream::connect(late.address()).unwrap();
+    let head = format!("host: {}\r\nconnection: close\r\nauthorization: Bearer {token}", late.address());
+    write!(stream, "GET /v1/kv/k HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
+    late.server.thaw();
+    let answer = std::io::read_to_string(stream).unwrap();
+    // After a long freeze, it may first have to find the leader again.
+    assert!(answer.starts_with("HTTP/1.1 200") || answer.contains("NO_QUORUM"), "{answer}");
 }
 
 #[test]

@@ -134,6 +134,10 @@ impl Server {
         kill_process(Pid::from_child(&self.process), Signal::STOP).unwrap();
     }
 
+    pub(crate) fn thaw(&self) {
+        kill_process(Pid::from_child(&self.process), Signal::CONT).unwrap();
+    }
+
     /// Starts the server again with the same folder and address.
     pub(crate) fn start_again(&mut self, flags: &[&str]) {
         self.begin_again(flags);
