@@ -385,7 +385,7 @@ impl Locked<'_> {
         let client = common.client()?;
         let session = client.session().ttl(self.hold.ttl).name(format!("tenure lock {}", self.name));
         let session = session.metadata("command", brief(self.command)).metadata("host", hostname());
-        let session = session.metadata("pid", std::process::id().to_string()).await?;
+        let session = session.metadata("pid", std::process::id().to_string()).metadata("user", login_name()).await?;
         let work = async {
             let guard = signals.or_end(self.take(acquire(&session), &session)).await??;
             self.run_under(common, guard, &mut signals).await
@@ -573,9 +573,17 @@ fn print_lock(info: &v1::Lock) {
     print_more("PLACE, WAITED, MODE, PRIORITY, SESSION, OWNER, WAITS", waiters);
     let events = info.events.iter().map(|it| {
         let [ago, after] = [it.ago_ms, it.after_ms].map(span_ms);
-        row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, it.detail]
+        let known = ["user", "host", "command"].iter().filter_map(|name| it.metadata.get(*name));
+        let who = known.map(String::as_str).collect::<Vec<_>>().join(", ");
+        row![ago, it.kind, it.token, it.session, owner(&it.owner_id), after, who, it.detail]
     });
-    print_more("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, DETAIL", events);
+    print_more("AGO, EVENT, TOKEN, SESSION, OWNER, AFTER, WHO, DETAIL", events);
+}
+
+/// The user who runs this command, for the history of the lock. Cron only sets `LOGNAME`.
+fn login_name() -> String {
+    let name = ["SUDO_USER", "USER", "LOGNAME"].iter().find_map(|name| std::env::var(name).ok());
+    name.unwrap_or_else(|| format!("uid {}", rustix::process::getuid().as_raw()))
 }
 
 fn slots(slots: &[u32]) -> String {

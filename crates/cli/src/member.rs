@@ -136,16 +136,7 @@ pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
 async fn move_leader(common: &Common, member: Option<&str>) -> Done {
     let members = call(common, v1::MemberListRequest {}).await?.members;
     let id = member.map(|text| find_in(&members, text)).transpose()?.map(|to| to.id);
-    let Some(leader) = members.iter().find(|member| member.leader) else {
-        return Err(Failure::new(exit::UNAVAILABLE, "there is no known leader, so there is nothing to hand over"));
-    };
-    // Only the leader can hand over, and the endpoints may name other members.
-    let url = leader.client_urls.first().ok_or_else(|| {
-        Failure::new(exit::UNAVAILABLE, format!("leader `{}` has published no address for clients", leader.name))
-            .hint("run this on its own machine with --endpoints, or restart it with --advertise HOST:PORT")
-    })?;
-    let leader = Common { endpoints: vec![url.clone()], ..common.clone() };
-    let moved = call(&leader, v1::MoveLeaderRequest { id }).await?;
+    let moved = call(common, v1::MoveLeaderRequest { id }).await?;
     let name = members.iter().find(|member| member.id == moved.leader).map_or("", |member| &member.name);
     show::<v1::MoveLeaderReply>(name, || out!("{name} leads"))
 }

@@ -271,6 +271,9 @@ fn print_record(record: &v1::IdempotencyRecord) {
         out!("checkpoint {}: {}", point.name, shortened(either(&point.data, &point.data_bytes)));
     }
     out!("key for other systems: {}", record.effect_key);
+    if let Some(user) = &record.decided_by {
+        out!("decided by {}", if user.is_empty() { "someone without a login" } else { user });
+    }
     if let Some(result) = &record.result {
         out!("status {}", result.status);
         match &result.not_retained {

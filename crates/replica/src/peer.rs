@@ -203,6 +203,8 @@ messages! {
     /// The sender cannot receive the snapshot now.
     11 CannotFetch { index: u64 }
     12 Facts { facts: PeerFacts }
+    /// Asks the leader of this term to hand leadership to a member.
+    13 HandOver { term: u64, to: MemberId }
 }
 
 /// The kind of a heartbeat.
@@ -448,6 +450,7 @@ mod tests {
                     members: vec![7, 300],
                 },
             },
+            PeerMessage::HandOver { term: 2, to: MemberId(7) },
         ]
     }
 
@@ -509,6 +512,7 @@ mod tests {
                 "0a01",
                 "0b01",
                 "0c0102030104050103686f740207ac02",
+                "0d0207",
             ]
         );
     }

@@ -165,6 +165,21 @@ fn a_member_that_has_not_heard_of_access_control_accepts_a_login() {
 }
 
 #[test]
+fn a_follower_knows_the_leases_and_moves_the_leader() {
+    let members = leader_first();
+    let follower = members[1].address();
+    json(follower, &["call", "locks:acquire", r#"{"name": "l", "ttl_ms": 600000}"#]);
+    let is_known =
+        |it: &Value| (400_000..=600_000).contains(&it["remaining_ms"].as_str().unwrap().parse::<u64>().unwrap());
+    // If the leader needs more than two seconds, the time is left out.
+    wait_for("the lease", LIMIT, || is_known(&json(follower, &["call", "locks"])["locks"][0]["holders"][0]));
+    wait_for("the lease", LIMIT, || is_known(&json(follower, &["call", "sessions"])["sessions"][0]));
+    for heir in [&members[2], &members[1]] {
+        assert_eq!(ok(follower, &["member", "move-leader", &heir.name]), format!("{} leads\n", heir.name));
+    }
+}
+
+#[test]
 fn three_start_together_and_say_when_they_have_no_majority() {
     let (mut members, cluster) = three();
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();

@@ -547,6 +547,7 @@ impl Rule for v1::IdempotencyReconcileRequest {
                 return Err(record.facts(Refusal::new(RefusalCode::Conflict, why), name, now).into());
             }
         };
+        let record = IdempotencyRecord { decided_by: Some(commit.txn.principal.clone()), ..record };
         let mut reply = v1::IdempotencyReconcileReply::default();
         match &self.decision {
             Some(Decision::Complete(result)) => {
@@ -885,6 +886,7 @@ impl IdempotencyRecord {
             fingerprint: self.fingerprint(),
             checkpoint_count: self.checkpoints().len() as u32,
             note: self.note.to_string(),
+            decided_by: self.decided_by.as_deref().map(str::to_owned),
             ..Default::default()
         }
     }
@@ -1020,6 +1022,7 @@ impl Commit<'_> {
             key_retention_ms: begin.key_retention_ms,
             note: begin.note.as_str().into(),
             fingerprint: stored.or_else(given).unwrap_or_default(),
+            decided_by: before.and_then(|record| record.decided_by.clone()),
             state: RecordState::Open(Box::new(OpenRecord {
                 phase: AttemptPhase::Running,
                 began: now,

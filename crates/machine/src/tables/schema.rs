@@ -528,6 +528,8 @@ coded_struct! {
         pub(crate) note: Box<str>,
         /// The bytes of a `v1::Fingerprint`, or none.
         pub(crate) fingerprint: Box<[u8]>,
+        /// The user who last decided about an attempt that died. Empty without access control.
+        pub(crate) decided_by: Option<Box<str>>,
         pub state: RecordState,
     }
 }
@@ -619,7 +621,7 @@ impl Tracked for IdempotencyRecord {
             }
             RecordState::Done(done) => DONE_BYTES + done.result.len(),
         };
-        (held + self.fingerprint.len() + self.note.len()) as u64
+        (held + self.fingerprint.len() + self.note.len() + self.decided_by.as_deref().map_or(0, str::len)) as u64
     }
 
     fn deadline(&self) -> Option<LogTime> {
@@ -1294,6 +1296,19 @@ coded_struct! {
         pub after_ms: u64,
         /// If an operator did it: who and why.
         pub detail: Box<str>,
+        /// The time of day, for people. `at` does not count the time without a leader.
+        pub(crate) wall: WallTime,
+        /// `None` if nothing is known about the session.
+        pub(crate) actor: Option<Box<Actor>>,
+    }
+}
+
+coded_struct! {
+    /// Who had a session. Events keep a copy, because people ask after the session has ended.
+    pub(crate) struct Actor as "an actor" {
+        pub(crate) host: Box<str>,
+        pub(crate) command: Box<str>,
+        pub(crate) user: Box<str>,
     }
 }
 
@@ -1303,6 +1318,8 @@ const LOCK_EVENTS_MAX: usize = 128;
 pub(crate) const LOCK_EVENTS_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// The accounted size of an event without its texts.
 const EVENT_BYTES: usize = 96;
+/// The same for its actor.
+const ACTOR_BYTES: usize = 96;
 
 coded_struct! {
     /// The newest events of one lock.
@@ -1315,14 +1332,16 @@ coded_struct! {
 }
 
 impl LockEvent {
-    /// An event of a holder or a waiter.
+    /// An event of a holder or a waiter. The commit that stores it adds `wall` and `actor`.
     pub(crate) fn of(kind: LockEventKind, holder: &Holder, at: LogTime) -> Self {
         let (owner, after_ms) = (holder.owner.clone(), at.0.saturating_sub(holder.since.0));
-        Self { kind, at, token: holder.token, session: holder.session, owner, after_ms, detail: "".into() }
+        let (token, session) = (holder.token, holder.session);
+        Self { kind, at, token, session, owner, after_ms, detail: "".into(), wall: WallTime(0), actor: None }
     }
 
     fn bytes(&self) -> u64 {
-        (EVENT_BYTES + self.owner.len() + self.detail.len()) as u64
+        let actor = self.actor.as_ref().map_or(0, |it| ACTOR_BYTES + it.host.len() + it.command.len() + it.user.len());
+        (EVENT_BYTES + self.owner.len() + self.detail.len() + actor) as u64
     }
 }
 

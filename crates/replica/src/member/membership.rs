@@ -28,6 +28,7 @@ use crate::config::Sabotage;
 use crate::disk::Disk;
 use crate::effects::Refusal;
 use crate::fault::Fault;
+use crate::peer::{Lane, PeerMessage};
 use crate::store::all_members;
 use raft::ProgressState;
 use raft::eraftpb::{ConfChangeType, ConfChangeV2};
@@ -316,6 +317,19 @@ impl<D: Disk> Member<D> {
         let Some((_, id)) = best else { return Err(Refusal::NoQuorum) };
         self.raft.transfer_to(id);
         Ok(id)
+    }
+
+    /// Like [`Self::hand_over`], at any member: a follower sends the request to the leader. If no
+    /// member is named, a follower that votes proposes itself.
+    pub fn request_hand_over(&mut self, to: Option<MemberId>) -> Result<MemberId, Refusal> {
+        let own = self.config.member;
+        let Some((leader, _)) = self.connected_leader() else { return self.hand_over(to) };
+        let voters = self.raft.conf().voters.iter().map(|id| MemberId(*id));
+        let able = voters.filter(|id| *id != leader && (*id == own || self.links.connected.contains_key(id)));
+        let chosen = able.filter(|id| to.is_none_or(|to| to == *id)).max_by_key(|id| *id == own);
+        let to = chosen.ok_or(Refusal::NoQuorum)?;
+        self.outbox.post(leader, Lane::Messages, &PeerMessage::HandOver { term: self.raft.term(), to });
+        Ok(to)
     }
 
     pub fn is_handing_over(&self) -> bool {

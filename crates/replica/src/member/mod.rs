@@ -372,8 +372,11 @@ impl<D: Disk> Member<D> {
             PeerMessage::NoPiece { index } => self.fetch.no_piece(from, index, &mut self.outbox),
             PeerMessage::CannotFetch { .. } => self.raft.report_snapshot(from, raft::SnapshotStatus::Failure),
             PeerMessage::Facts { facts } => link.facts = Some(facts),
-            // Sent to an earlier life of this member, or by a member that no longer leads.
-            PeerMessage::NotTaken { .. }
+            // If it fails, the sender sees that the leader stays the same.
+            PeerMessage::HandOver { term, to } if term == self.raft.term() => drop(self.hand_over(Some(to))),
+            // Sent to an earlier life or term of this member, or by a member that no longer leads.
+            PeerMessage::HandOver { .. }
+            | PeerMessage::NotTaken { .. }
             | PeerMessage::GetReadIndex { .. }
             | PeerMessage::ReadIndex { .. }
             | PeerMessage::Renew { .. }

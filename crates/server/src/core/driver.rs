@@ -654,7 +654,7 @@ impl Loop {
             Event::JobDone(done) => self.member.job_done(done),
             Event::Peer(event) => self.peer_event(event),
             Event::HandOver { to, reply } => {
-                let _ = reply.send(self.member.hand_over(to).map_err(Failure::Refused));
+                let _ = reply.send(self.member.request_hand_over(to).map_err(Failure::Refused));
             }
             Event::WantSnapshot { reply } => {
                 let _ = reply.send(self.member.want_snapshot());

@@ -1874,6 +1874,10 @@ pub struct IdempotencyRecord {
     /// As in IdempotencyGranted.
     #[prost(string, tag = "16")]
     pub effect_key: ::prost::alloc::string::String,
+    /// The user who last called Reconcile for this record; empty if access control was off.
+    /// Absent: no one has.
+    #[prost(string, optional, tag = "17")]
+    pub decided_by: ::core::option::Option<::prost::alloc::string::String>,
 }
 #[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct IdempotencyGetRequest {
@@ -2760,7 +2764,7 @@ pub struct Lock {
     pub permits: u32,
     #[prost(uint32, tag = "8")]
     pub permits_free: u32,
-    /// What happened to the lock, oldest first. Lists leave it out.
+    /// What happened to the lock, oldest first. Lists only have it with `history_ms`.
     #[prost(message, repeated, tag = "9")]
     pub events: ::prost::alloc::vec::Vec<LockEvent>,
     /// How long the longest waiter has been waiting. 0 without waiters.
@@ -2771,7 +2775,7 @@ pub struct Lock {
     #[prost(bool, tag = "11")]
     pub should_yield: bool,
 }
-#[derive(Clone, PartialEq, Eq, Hash, ::prost::Message)]
+#[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockEvent {
     /// `granted`, `released`, `lost` (its session ended), `force-released`, `timed-out`,
     /// `cancelled`, `deadlock`, `delay-over` or `resized`.
@@ -2793,6 +2797,18 @@ pub struct LockEvent {
     /// For an action of an operator: who did it, and why.
     #[prost(string, tag = "7")]
     pub detail: ::prost::alloc::string::String,
+    /// Who had the session: the `host` and `command` of its metadata, and its `user`. Without a
+    /// `command`, the name of the session is used. `user` is the user who created the session, or
+    /// else the `user` of the metadata. Each is cut to 128 bytes, and left out if it is unknown.
+    #[prost(btree_map = "string, string", tag = "8")]
+    pub metadata: ::prost::alloc::collections::BTreeMap<
+        ::prost::alloc::string::String,
+        ::prost::alloc::string::String,
+    >,
+    /// When it happened, in milliseconds since 1970 by the leader's clock. Use this to show a
+    /// time of day: `ago_ms` does not count the time in which the cluster was stopped.
+    #[prost(uint64, tag = "9")]
+    pub unix_ms: u64,
 }
 #[derive(Clone, PartialEq, ::prost::Message)]
 pub struct LockHolder {
@@ -2807,8 +2823,8 @@ pub struct LockHolder {
     /// How long it has been held.
     #[prost(uint64, tag = "5")]
     pub held_ms: u64,
-    /// Time until the session may end, by the leader's count. 0 if the answering member does
-    /// not know it.
+    /// Time until the session may end, by the leader's count. 0 if it is not known: the read
+    /// was stale, or the leader did not answer in time.
     #[prost(uint64, tag = "6")]
     pub remaining_ms: u64,
     /// Name and metadata of the session.
@@ -2888,6 +2904,10 @@ pub struct LockListRequest {
     /// Only locks with waiters.
     #[prost(bool, tag = "5")]
     pub waited: bool,
+    /// List the history instead: locks that had events in this many milliseconds before now, even
+    /// if they are free. They only have their name and these events. INVALID with `waited`.
+    #[prost(uint64, tag = "6")]
+    pub history_ms: u64,
     #[prost(string, tag = "14")]
     pub namespace: ::prost::alloc::string::String,
 }
@@ -5291,8 +5311,8 @@ pub struct Session {
     pub on_expire: i32,
     #[prost(uint64, tag = "6")]
     pub ttl_ms: u64,
-    /// Time until the session may end, by the leader's count. 0 if the answering member does
-    /// not know it.
+    /// Time until the session may end, by the leader's count. 0 if it is not known: the read
+    /// was stale, or the leader did not answer in time.
     #[prost(uint64, tag = "7")]
     pub remaining_ms: u64,
     #[prost(uint64, tag = "8")]

@@ -14,7 +14,8 @@ use std::collections::VecDeque;
 
 use crate::commit::Commit;
 use crate::tables::locks::lock_key;
-use crate::tables::schema::{LOCK_EVENTS_KEPT_MS, LockEvent, LockEvents, ObjectKey, Stored};
+use crate::tables::schema::{Actor, LOCK_EVENTS_KEPT_MS, LockEvent, LockEvents, ObjectKey, Stored};
+use crate::types::SessionId;
 
 /// The largest accounted size of all events together.
 const BYTES_MAX: u64 = 16 << 20;
@@ -22,17 +23,34 @@ const BYTES_MAX: u64 = 16 << 20;
 const PASSED_OVER_MAX: usize = 4;
 /// How long the events of a held lock are skipped when memory is short.
 const PASSED_OVER_MS: u64 = 10 * 60_000;
+/// The limit for each text of an actor.
+const ACTOR_TEXT_BYTES: usize = 128;
 
 impl Commit<'_> {
     /// Stores an event of a lock.
     pub(crate) fn lock_event(&mut self, lock: &ObjectKey, event: LockEvent) {
         let key = lock.sibling::<LockEvents>();
+        let event = LockEvent { wall: self.m.wall, actor: self.actor(event.session), ..event };
         if let Err(event) = self.push_lock_event(&key, event) {
             let look_at = event.at.plus(LOCK_EVENTS_KEPT_MS);
             let first = LockEvents { look_at, events: VecDeque::from([event]) };
             self.set_object_silently(&key, Some(first.into_object()));
         }
         self.forget_old_lock_events(&key);
+    }
+
+    /// A client can claim any `user` in its metadata, so the user who logged in comes first.
+    fn actor(&self, session: SessionId) -> Option<Box<Actor>> {
+        let facts = &self.m.sessions.get(session)?.facts;
+        let metadata = |name: &str| facts.create.metadata.iter().find(|(key, _)| **key == *name).map(|(_, it)| &**it);
+        let user = if facts.principal.is_empty() { metadata("user") } else { Some(&*facts.principal) };
+        let texts = [metadata("host"), metadata("command").or(Some(&facts.create.name)), user];
+        let texts = texts.map(Option::unwrap_or_default);
+        if texts == [""; 3] {
+            return None;
+        }
+        let [host, command, user] = texts.map(|text| text[..text.floor_char_boundary(ACTOR_TEXT_BYTES)].into());
+        Some(Box::new(Actor { host, command, user }))
     }
 
     /// Checks whether the events of a lock have expired.

@@ -5,12 +5,12 @@ use std::ops::Bound;
 
 use tenure_wire::tenure::v1;
 
-use crate::entry::refusal::{Refusal, check_name, text, text_or_bytes};
+use crate::entry::refusal::{Refusal, check_name, ensure, text, text_or_bytes};
 use crate::rules::pages::{behind, limit_of, page, page_limit};
 use crate::rules::reads::{Read, View};
 use crate::state::Machine;
 use crate::tables::locks::{HoldInfo, HoldMode, Lock, LockHold, LockInfo, WaiterInfo, lock_key};
-use crate::tables::schema::{Kind, LOCKS, LockEvent, LockEventKind, ObjectKey};
+use crate::tables::schema::{Kind, LOCKS, LockEvent, LockEventKind, LockEvents, ObjectKey};
 use crate::types::*;
 
 const WAITERS_DEFAULT: usize = 100;
@@ -37,6 +37,12 @@ impl Read for v1::LockGetRequest {
 impl Read for v1::LockListRequest {
     fn read(&self, view: &View<'_>) -> Result<v1::LockListReply, Refusal> {
         let (machine, prefix, caller) = (view.machine, self.prefix.as_bytes(), view.caller());
+        if self.history_ms > 0 {
+            ensure(!self.waited, "history_ms", "use `history_ms` or `waited`, not both")?;
+            let with_events = |name, all| history(view.now(), name, all, self.history_ms);
+            let (locks, next) = view.list::<LockEvents, _>((&self.prefix, &self.after, self.limit), with_events)?;
+            return Ok(v1::LockListReply { locks, next, ..Default::default() });
+        }
         if self.waited {
             let walk = |from: Bound<&[u8]>| machine.waits.waited_for(view.namespace, LOCKS, prefix, from);
             let found = caller.visible(Kind::Locks, behind(self.after.as_bytes()), walk, |key| key.name());
@@ -95,6 +101,14 @@ impl Machine {
         }
         Some(info)
     }
+}
+
+/// A lock with its events of the last `span_ms`. `None` if there are none.
+fn history(now: LogTime, name: String, all: &LockEvents, span_ms: u64) -> Option<v1::Lock> {
+    let newest = all.recent(now).rev().take_while(|event| now.0.saturating_sub(event.at.0) <= span_ms);
+    let mut events: Vec<_> = newest.map(|event| event_message(now, event)).collect();
+    events.reverse();
+    (!events.is_empty()).then(|| v1::Lock { name, events, ..Default::default() })
 }
 
 fn lock_message(view: &View<'_>, info: &LockInfo) -> v1::Lock {
@@ -188,9 +202,13 @@ fn event_message(now: LogTime, event: &LockEvent) -> v1::LockEvent {
         LockEventKind::DelayOver => "delay-over",
         LockEventKind::Resized => "resized",
     };
+    let actor = event.actor.iter().flat_map(|it| [("host", &it.host), ("command", &it.command), ("user", &it.user)]);
+    let known = actor.filter(|(_, text)| !text.is_empty());
     v1::LockEvent {
+        metadata: known.map(|(name, text)| (name.to_owned(), text.to_string())).collect(),
         kind: kind.to_owned(),
         ago_ms: now.0.saturating_sub(event.at.0),
+        unix_ms: event.wall.0,
         token: event.token.0,
         session: event.session.0,
         owner_id: text(&event.owner),

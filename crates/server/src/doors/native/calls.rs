@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use bytes::Bytes;
-use tenure_machine::{Added, Asked, Call, Frame, Look, Looking, NamespaceId, Op, RequestId, Txn};
+use tenure_machine::{Added, Asked, Call, Found, Frame, Look, Looking, NamespaceId, Op, RequestId, Txn};
 use tenure_wire::tenure::v1;
 
 use super::Routes;
@@ -14,7 +14,7 @@ use super::{
 };
 use crate::Context;
 use crate::core::handle::View;
-use crate::doors::native::sessions::{granted_ttl, id_for, query};
+use crate::doors::native::sessions::{ask_leader, granted_ttl, id_for, query};
 use crate::doors::refusals::Kind;
 
 pub(super) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -116,9 +116,18 @@ async fn look(context: &Context, path: &str, message: Bytes) -> Result<Bytes, Re
         (found, header_of(view, is_stale).unwrap_or_default())
     });
     let (found, header): (_, v1::Header) = found.await?;
-    found.map(|found| schedules::with_next(found).encode(&header)).map_err(|refusal| {
+    let mut found = found.map_err(|refusal| {
         let mut refused = to_error(refusal);
         refused.outcome = v1::Outcome::None.into();
         refused
-    })
+    })?;
+    let locks = match &mut found {
+        Found::LockGet(reply) => reply.lock.as_mut_slice(),
+        Found::LockList(reply) => &mut reply.locks,
+        _ => &mut [],
+    };
+    let holders = locks.iter_mut().flat_map(|lock| &mut lock.holders).filter(|holder| holder.depth > 0);
+    let times = holders.map(|holder| (holder.session, &mut holder.remaining_ms)).collect();
+    ask_leader(context, is_stale, times).await;
+    Ok(schedules::with_next(found).encode(&header))
 }

@@ -477,45 +477,24 @@ async fn update(context: Context, request: v1::MemberUpdateRequest) -> Result<v1
 
 async fn move_leader(context: Context, request: v1::MoveLeaderRequest) -> Result<v1::MoveLeaderReply, Refused> {
     let to = request.id.map(MemberId);
-    let status = query(&context, true, |view| view.member.status()).await?;
-    let own = status.member;
-    if status.role != Role::Leader {
-        return Err(not_leader(&status));
-    }
-    if to == Some(own) {
-        return Ok(v1::MoveLeaderReply { leader: own.0 });
+    // After the read barrier, this member knows the leader.
+    let before = query(&context, false, |view| view.member.status().leader).await?;
+    if let Some(leader) = to.filter(|_| to == before) {
+        return Ok(v1::MoveLeaderReply { leader: leader.0 });
     }
     if let Some(id) = to {
         record(&context, id.0).await?;
     }
     context.hand_over(to).await.map_err(|failure| match failure {
-        Failure::Refused(Refusal::NoQuorum) => super::refuse("id", "no such voter is connected to the leader"),
+        Failure::Refused(Refusal::NoQuorum) => super::refuse("id", "that member is not a connected voter"),
         other => failed(&other),
     })?;
-    let moved = |status: &Status| status.leader.is_some() && status.leader != Some(status.member);
+    let moved = move |status: &Status| status.leader.is_some() && status.leader != before;
     if !until(&context, WAIT, moved).await.map_err(|_| failed(&Failure::Unknown))? {
         return Err(failed(&Failure::Unknown));
     }
     let leader = after(query(&context, true, |view| view.member.status().leader).await)?;
     Ok(v1::MoveLeaderReply { leader: leader.map_or(0, |leader| leader.0) })
-}
-
-/// The error names the leader, so that the caller can ask there.
-fn not_leader(status: &Status) -> Refused {
-    let Some(leader) = status.leader else { return failed(&Failure::Refused(Refusal::NoQuorum)) };
-    let mut facts = std::collections::BTreeMap::from([("leader".to_owned(), format!("{:016x}", leader.0))]);
-    let record = status.members.iter().find(|peer| peer.record.id == leader).map(|peer| &peer.record);
-    let name = record.map_or_else(|| format!("{:016x}", leader.0), |record| record.name.to_string());
-    if let Some(url) = record.and_then(|record| record.clients.first()) {
-        facts.insert("url".to_owned(), url.to_string());
-    }
-    Box::new(v1::Error {
-        code: "CONFLICT".to_owned(),
-        message: format!("this member is not the leader: send the request to `{name}`"),
-        outcome: v1::Outcome::NotApplied.into(),
-        facts,
-        ..v1::Error::default()
-    })
 }
 
 #[cfg(test)]

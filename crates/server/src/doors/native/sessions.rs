@@ -4,7 +4,8 @@
 //! leads cannot confirm one. If the session has ended, or its id belongs to a newer session, the
 //! answer is SESSION_EXPIRED.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
 
 use prost::Message;
 use tenure_machine::{
@@ -32,6 +33,8 @@ const METADATA_MAX: usize = 16;
 const METADATA_BYTES_MAX: usize = 4 << 10;
 const RENEWALS_MAX: usize = 1_000;
 const OWNED_MAX: usize = 1_000;
+/// How long a read waits for the remaining times of its sessions.
+const LEADER_WAIT: Duration = Duration::from_secs(2);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     planned(router, context, "/tenure.v1.Sessions/Create", create);
@@ -229,7 +232,10 @@ async fn get(context: Context, request: v1::SessionGetRequest) -> Result<v1::Ses
     };
     let (found, header) = query(&context, request.stale, look).await?;
     match found {
-        Some(session) => Ok(v1::SessionGetReply { header, session: Some(session) }),
+        Some(mut session) => {
+            ask_leader(&context, request.stale, vec![(session.id, &mut session.remaining_ms)]).await;
+            Ok(v1::SessionGetReply { header, session: Some(session) })
+        }
         None => Err(Box::new(refusals::not_found("unknown session", &[("session", request.id.to_string())]))),
     }
 }
@@ -242,8 +248,25 @@ async fn list(context: Context, request: v1::SessionListRequest) -> Result<v1::S
         let page = view.machine.sessions_of(view.asker, namespace, after, max, |info| shown(view, info));
         (page, header_of(view, request.stale))
     };
-    let ((sessions, next), header) = query(&context, request.stale, look).await?;
+    let ((mut sessions, next), header) = query(&context, request.stale, look).await?;
+    ask_leader(&context, request.stale, sessions.iter_mut().map(|it| (it.id, &mut it.remaining_ms)).collect()).await;
     Ok(v1::SessionListReply { header, sessions, next })
+}
+
+/// Fills in the remaining times of sessions that this member does not know, because only the leader
+/// counts them. A stale read must not depend on the leader, so its times stay 0.
+pub(super) async fn ask_leader(context: &Context, is_stale: bool, mut times: Vec<(u64, &mut u64)>) {
+    times.retain(|(_, remaining_ms)| **remaining_ms == 0);
+    if is_stale || times.is_empty() {
+        return;
+    }
+    let ids: BTreeSet<u64> = times.iter().map(|(id, _)| *id).collect();
+    let asked: Vec<_> = ids.iter().take(RENEWALS_MAX).map(|id| (SessionId(*id), ONLY_ASKS)).collect();
+    let Ok(Ok((answers, _))) = tokio::time::timeout(LEADER_WAIT, context.renew(asked.into())).await else { return };
+    let known: BTreeMap<_, _> = answers.iter().flatten().map(|it| (it.renewal.session.0, it.renewal.ttl_ms)).collect();
+    for (id, remaining_ms) in times {
+        *remaining_ms = known.get(&id).copied().unwrap_or(0);
+    }
 }
 
 pub(crate) async fn query<T: Send + 'static>(
