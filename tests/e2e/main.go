@@ -2,7 +2,7 @@
 //
 // These tests start, stop and kill real members, and call them with the real etcdctl. They use
 // fixed ports, so each runs in its own network namespace, which requires root. Several run in
-// parallel. Run this command in its folder; see tests/README.md.
+// parallel. Run this command in its folder; see tests/etcd/README.md.
 package main
 
 import (

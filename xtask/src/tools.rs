@@ -13,7 +13,7 @@ const DEBIAN: [(&str, &str); 21] = [
     ("pgbouncer", "pgbouncer"),
     ("mariadbd", "mariadb-server"),
     ("sqlite3", "sqlite3"),
-    ("pkill", "procps"),
+    ("ps", "procps"),
     ("chromium", "chromium"),
     ("nginx", "nginx-light"),
     ("npm", "npm"),

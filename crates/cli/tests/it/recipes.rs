@@ -1,61 +1,167 @@
-//! The examples in README.md and docs/recipes, run as a reader would run them.
+//! The examples in README.md and docs/recipes, pasted into a terminal as a reader would paste them.
 //!
-//! Every script on a page is saved, and every command is run in the order of the page. The output
-//! must match the page. Each page also kills a command with `kill -9`, and the effect that matters
-//! (a charge, a mail, a report) must happen as often as the page says.
+//! - Every block `sh` is pasted as a whole into an interactive bash on a terminal of 80 columns.
+//!   `RECIPES_SHELL='zsh -f'` selects another shell, and `--nocapture` shows the screen.
+//! - A block `text` is the answer to the block `sh` before it. Its lines must appear in that order,
+//!   and `...` stands for any text. An error that the answer does not show fails the test.
+//! - All pages run one after the other on one server, with the default ports and one database.
+//! - `cargo run` starts the program under test.
 //!
-//! How a page is read:
-//! - A block `sh` or `python` whose first line is `# NAME` is the script with that name.
-//! - In a block `console`, lines that begin with `$ ` are commands, and the others are their
-//!   output. There, `...` stands for any text.
-//! - Instead of `sleep 1;`, the test waits for the next line in a file `*.log`, because a busy
-//!   machine may need longer.
-//! - Ports are replaced by free ones.
-//! - `psql` finds an empty database. `cargo xtask test` installs PostgreSQL.
+//! Examples must wait for a condition, never for a time, because the machine may be busy. For the
+//! same reason, only a process that the example kills or freezes may have a short TTL.
 
 use std::fs;
+use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::{Child, ChildStdin, Command, Stdio};
+use std::sync::mpsc::{Receiver, channel};
+use std::time::{Duration, Instant};
 
-use crate::common::{Server, TENURE, free_address, json, wait_for};
-use rustix::process::{Pid, Signal, kill_process_group};
+use crate::common::TENURE;
 
-/// Long enough for work that takes a few seconds on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(60);
-/// Counts the lines of all logs, and waits for the next one.
-const COUNT_LINES: &str = "count() { cat *.log 2>/dev/null | wc -l; }";
-const AWAIT_LINE: &str =
-    r#"for _ in $(seq 600); do [ "$(count)" -gt "$seen" ] && break; sleep 0.05; done; seen=$((seen + 1));"#;
-const PAUSES: [&str; 3] = ["sleep 1;", "sleep 5;", "sleep 10;"];
+const COLUMNS: usize = 80;
+/// The longest time for one block. On an idle machine, each takes a few seconds at most.
+const PATIENCE: Duration = Duration::from_secs(120);
+/// A shell turns bracketed paste on when it shows its prompt, and off when it runs the commands.
+const PASTE_ON: &str = "\x1b[?2004h";
+const PASTE_OFF: &str = "\x1b[?2004l";
 
-/// A command, and its output on the page.
-type Step = (String, Vec<String>);
+#[test]
+fn the_readme_and_all_recipes_work_one_after_the_other() {
+    let (postgres, computer) = (Postgres::start(), Computer::new());
+    let readme = page("README.md");
+    let steps_of_readme = steps(&readme.replace(section(&readme, "## Three machines"), ""));
+    let _server = computer.serve(&steps_of_readme[0].commands, "http://127.0.0.1:2379");
+    let mut terminal = computer.terminal();
+    terminal.run(&format!("export PGHOST={} PGUSER=postgres PGDATABASE=postgres", postgres.0.path().display()));
+    terminal.follow(&steps_of_readme[1..]);
 
-/// The blocks of one language, without their fences.
-fn blocks<'p>(page: &'p str, language: &str) -> Vec<&'p str> {
-    let fence = format!("```{language}\n");
-    page.split(&fence).skip(1).map(|rest| rest.split("```").next().unwrap_or_default()).collect()
+    let index = page("docs/recipes/README.md");
+    let recipes: Vec<_> = index.lines().filter_map(|row| row.strip_suffix(") |")?.rsplit('(').next()).collect();
+    let files = fs::read_dir(root().join("docs/recipes")).unwrap().count();
+    assert_eq!(recipes.len() + 1, files, "the table in docs/recipes/README.md must list every recipe");
+    for recipe in recipes {
+        terminal.follow(&steps(&page(&format!("docs/recipes/{recipe}"))));
+    }
 }
 
-fn scripts(page: &str) -> impl Iterator<Item = (&str, &str)> {
-    blocks(page, "sh").into_iter().chain(blocks(page, "python")).filter_map(|block| {
-        let name = block.lines().next()?.strip_prefix("# ")?;
-        (name.contains('.') && !name.contains(' ')).then_some((name, block))
-    })
+#[test]
+fn the_readme_grows_a_cluster_to_three_members() {
+    let (computer, readme) = (Computer::new(), page("README.md"));
+    let start = steps(section(&readme, "## Start"));
+    let mut members = vec![computer.serve(&start[0].commands, "http://127.0.0.1:2379")];
+    let mut terminal = computer.terminal();
+    terminal.follow(&start[1..]);
+    let steps = steps(section(&readme, "## Three machines"));
+    for (step, voters) in steps.iter().zip(2..=3) {
+        let screen = terminal.run(&step.commands);
+        let command = screen.iter().find(|line| line.starts_with("tenure serve")).expect("it prints a command");
+        let mut member = computer.terminal();
+        member.run(start[1].commands.lines().next().unwrap());
+        member.paste(command);
+        members.push(member);
+        terminal.run(&format!("until tenure status | grep -q '{voters} of {voters} voters'; do sleep 0.1; done"));
+    }
+    terminal.follow(&steps[2..]);
+}
+
+#[test]
+fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
+    let (computer, readme) = (Computer::new(), page("README.md"));
+    let start = steps(section(&readme, "## Start"));
+    let _server = computer.serve(&start[0].commands, "http://127.0.0.1:2379");
+    let mut terminal = computer.terminal();
+    terminal.follow(&start[1..]);
+    let (_, crontab) = blocks(&readme).find(|(language, _)| *language == "crontab").unwrap();
+    // The line as cron passes it to the shell. The date is fixed, because midnight may pass.
+    let line = crontab.trim().splitn(6, ' ').last().unwrap().replace("date +\\%F", "echo today");
+    let dying = line.replace("--wait", "--ttl 3s --wait");
+    let screen = terminal.run(&format!(
+        "echo 'echo report >> reports.log; sleep $delay' > report.sh; chmod +x report.sh
+        delay=600 {dying} & first=$!
+        until [ -s reports.log ]; do sleep 0.1; done
+        delay=0 {line} >> mail 2>&1 & second=$!
+        delay=0 {line} >> mail 2>&1 & third=$!
+        kill -9 $first
+        wait $second && wait $third && delay=0 {line} >> mail 2>&1
+        echo \"exit code $?, $(wc -l < reports.log) reports, mail: [$(cat mail)]\""
+    ));
+    assert!(screen.iter().any(|line| line == "exit code 0, 2 reports, mail: []"), "{screen:#?}");
+}
+
+#[test]
+fn a_member_starts_with_the_settings_file_for_operators() {
+    let computer = Computer::new();
+    let steps = steps(section(&page("docs/operating.md"), "### A settings file"));
+    let mut terminal = computer.terminal();
+    terminal.run("mount -t tmpfs none /var/lib && ip address add 10.0.0.1/24 dev lo");
+    terminal.run("PATH=$PWD/target/release:$PATH");
+    terminal.follow(&steps[..1]);
+    let _server = computer.serve(&format!("target/release/{}", steps[1].commands), "https://127.0.0.1:2379");
+    terminal.follow(&steps[2..]);
+}
+
+/// The program `make-report` does not exist, so this script fails after its first step.
+#[test]
+fn a_report_that_fails_leaves_the_last_one_unchanged() {
+    let (folder, page) = (tempfile::tempdir().unwrap(), page("docs/guards-objects.md"));
+    let (_, script) = blocks(&page).find(|(_, block)| block.contains("make-report")).unwrap();
+    let report = folder.path().join("report.json");
+    fs::write(&report, "the last one").unwrap();
+    let path = format!("{}:{}", Path::new(TENURE).parent().unwrap().display(), std::env::var("PATH").unwrap());
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).current_dir(&folder).env("PATH", path).env("TENURE_TOKEN", "34");
+    let errors = String::from_utf8(shell.output().unwrap().stderr).unwrap();
+    assert!(errors.contains("make-report"), "{errors}");
+    assert_eq!(fs::read_to_string(report).unwrap(), "the last one");
+}
+
+#[test]
+fn dots_stand_for_any_text() {
+    assert!(fits("done ... ago, and ...", "done 3s ago, and more"));
+    assert!(fits("...", "") && fits("a...", "a") && fits("a ... b", "a x b"));
+    assert!(!fits("a ... b", "a x c") && !fits("a", "ab"));
+}
+
+fn root() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."))
+}
+
+fn page(path: &str) -> String {
+    fs::read_to_string(root().join(path)).unwrap()
+}
+
+/// A part of a page, from its heading to the next one.
+fn section<'p>(page: &'p str, heading: &str) -> &'p str {
+    let (_, rest) = page.split_once(&format!("\n{heading}\n")).expect(heading);
+    rest.split("\n##").next().unwrap()
+}
+
+/// The language and the text of each block.
+fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
+    page.split("\n```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap())
+}
+
+/// A block of commands, and the lines of its answer.
+struct Step {
+    commands: String,
+    answer: Vec<String>,
 }
 
 fn steps(page: &str) -> Vec<Step> {
     let mut steps: Vec<Step> = Vec::new();
-    for line in blocks(page, "console").into_iter().flat_map(str::lines) {
-        match (line.strip_prefix("$ "), steps.last_mut()) {
-            (Some(command), _) => steps.push((command.to_owned(), Vec::new())),
-            (None, Some((_, printed))) if !line.trim().is_empty() => printed.push(line.to_owned()),
-            _ => {}
+    for (language, block) in blocks(page) {
+        match language {
+            "sh" => steps.push(Step { commands: block.to_owned(), answer: Vec::new() }),
+            "text" => steps.last_mut().expect("an answer has commands").answer.extend(block.lines().map(String::from)),
+            "crontab" | "python" | "rust" => continue,
+            _ => panic!("use `sh` for commands and `text` for answers, not `{language}`:\n{block}"),
         }
+        let wide = block.lines().find(|line| line.chars().count() > COLUMNS);
+        assert_eq!(wide, None, "this line is wider than the terminal");
     }
+    assert!(!steps.is_empty(), "there is nothing to paste");
     steps
 }
 
@@ -67,91 +173,142 @@ fn fits(expected: &str, line: &str) -> bool {
     })
 }
 
-/// A reader of a page, with a folder and a server.
-struct Reader {
-    server: Server,
-    shells: Vec<Child>,
-    /// The environment variables for `psql`.
-    database: Vec<(&'static str, String)>,
+/// Namespaces in which all ports are free. Every process in them ends when this is dropped.
+struct Computer {
+    init: Child,
+    home: tempfile::TempDir,
 }
 
-impl Reader {
+impl Computer {
     fn new() -> Self {
-        Self { server: Server::start(&[]), shells: Vec::new(), database: Vec::new() }
+        // The home folder is in memory, so that a busy disk cannot delay the renewal of a lease.
+        let script = r#"set -e; ip link set lo up; mount -t tmpfs none "$1"; cd "$1"
+            mkdir -p bin target/release; ln -s "$2" target/release/tenure
+            echo 'shift 3; exec target/release/tenure "$@"' > bin/cargo; chmod +x bin/cargo
+            echo ready; cat; exit"#;
+        let home = tempfile::tempdir().unwrap();
+        let mut unshare = Command::new("unshare");
+        unshare.args((!is_root()).then_some("--map-root-user")).env("PATH", system_path());
+        unshare.args(["--net", "--pid", "--fork", "--mount-proc", "sh", "-c", script, "sh"]);
+        let mut init =
+            unshare.arg(home.path()).arg(TENURE).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let ready = init.stdout.as_mut().unwrap().read_exact(&mut [0; "ready\n".len()]);
+        ready.expect("this test needs root, or user namespaces");
+        Self { init, home }
     }
 
-    fn folder(&self) -> &Path {
-        self.server.folder.path()
-    }
-
-    /// Saves the scripts of a page, runs its commands, and compares their output.
-    fn follow(&mut self, page: &str) {
-        let page = &["8000", "8080"].iter().fold(page.to_owned(), |page, port| {
-            let address = free_address();
-            page.replace(port, address.rsplit(':').next().unwrap())
-        });
-        for (name, text) in scripts(page) {
-            fs::write(self.folder().join(name), text).unwrap();
-        }
-        let steps = steps(page);
-        assert!(!steps.is_empty(), "there is nothing to type");
-        let mut typed = format!("{COUNT_LINES}\n");
-        for (number, (command, _)) in steps.iter().enumerate() {
-            let line = match PAUSES.iter().find_map(|pause| command.strip_prefix(pause)) {
-                Some(rest) => format!("{AWAIT_LINE}{rest}"),
-                None => format!("seen=$(count); {command}"),
-            };
-            typed += &format!("echo '@@{number}'\n{line}\n");
-        }
-        let printed = self.type_in(&typed);
-        for (number, (command, expected)) in steps.iter().enumerate() {
-            let printed_here = printed.split(&format!("@@{number}\n")).nth(1).unwrap_or_default();
-            let mut lines = printed_here.split("@@").next().unwrap_or_default().lines();
-            // Background commands may print lines in between.
-            let missing = expected.iter().find(|expected| !lines.any(|line| fits(expected, line)));
-            assert!(missing.is_none(), "`{command}` should print `{}`:\n{printed}", missing.unwrap());
-        }
-    }
-
-    /// Runs lines in a new shell, and returns its output.
-    fn type_in(&mut self, lines: &str) -> String {
-        let output = self.folder().join(format!("output-{}", self.shells.len()));
-        let file = fs::File::create(&output).unwrap();
-        let mut shell = self.shell(lines, file);
-        shell.wait().unwrap();
-        self.shells.push(shell);
-        fs::read_to_string(output).unwrap()
-    }
-
-    fn shell(&self, lines: &str, output: fs::File) -> Child {
-        let tools = Path::new(TENURE).parent().unwrap();
-        let path = format!("{}:{}", tools.display(), std::env::var("PATH").unwrap());
+    fn terminal(&self) -> Terminal {
+        let shell = std::env::var("RECIPES_SHELL").unwrap_or_else(|_| "bash --norc".to_owned());
+        let (init, home) = (self.init.id(), self.home.path());
         // Signals work as in a terminal, even if the tests run under `nohup`.
-        let mut bash = Command::new("env");
-        bash.args(["--default-signal=HUP,INT,QUIT", "bash"]);
-        bash.args(["-c", lines]).current_dir(self.folder()).process_group(0);
-        bash.env("PATH", path).env("TENURE_ENDPOINTS", &self.server.address).envs(self.database.clone());
-        bash.stdin(Stdio::null()).stdout(output.try_clone().unwrap()).stderr(output).spawn().unwrap()
+        let mut command = Command::new("env");
+        command.args(["--default-signal", "nsenter", "--net", "--mount", "--target", &init.to_string()]);
+        command.arg(format!("--pid=/proc/{init}/ns/pid_for_children"));
+        // A higher priority protects the short leases from other tests, but only root can get it.
+        command.args(if is_root() { ["nice", "--adjustment=-5"] } else { ["--user", "--preserve-credentials"] });
+        command.args(["script", "-qc", &format!("cd && stty cols {COLUMNS} rows 24 && exec {shell}"), "/dev/null"]);
+        command.env_clear().env("HOME", home).env("TMPDIR", home).env("TERM", "xterm").env("LANG", "C.UTF-8");
+        command.env("PATH", format!("{}/bin:{}", home.display(), system_path()));
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let (keyboard, mut screen) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
+        let (sender, output) = channel();
+        std::thread::spawn(move || {
+            let mut bytes = [0; 4096];
+            while let Ok(count @ 1..) = screen.read(&mut bytes) {
+                let _ = sender.send(bytes[..count].to_vec());
+            }
+            let _ = process.wait();
+        });
+        let mut terminal = Terminal { keyboard, output, unread: Vec::new() };
+        terminal.read_until(PASTE_ON);
+        terminal
     }
 
-    /// The lines of a file that records external effects, such as charges and mails.
-    fn lines(&self, file: &str) -> Vec<String> {
-        let text = fs::read_to_string(self.folder().join(file)).unwrap_or_default();
-        text.lines().map(str::to_owned).collect()
-    }
-
-    fn wait_until(&self, file: &str, holds: impl Fn(&[String]) -> bool) {
-        wait_for(&format!("{file}, which has {:?}", self.lines(file)), PATIENCE, || holds(&self.lines(file)));
+    /// Starts a server in a terminal of its own, and waits until it is ready.
+    fn serve(&self, commands: &str, url: &str) -> Terminal {
+        let mut terminal = self.terminal();
+        terminal.paste(commands);
+        terminal.read_until("serving on");
+        self.terminal().run(&format!("until curl -fsk {url}/readyz; do sleep 0.1; done"));
+        terminal
     }
 }
 
-impl Drop for Reader {
-    /// Also ends the commands that were left in the background.
+impl Drop for Computer {
     fn drop(&mut self) {
-        for shell in &self.shells {
-            let _ = kill_process_group(Pid::from_child(shell), Signal::KILL);
+        // This closes the input of the first process. The system kills all others when that ends.
+        let _ = self.init.wait();
+    }
+}
+
+fn is_root() -> bool {
+    rustix::process::geteuid().is_root()
+}
+
+fn system_path() -> String {
+    format!("{}:/usr/sbin:/sbin", std::env::var("PATH").unwrap())
+}
+
+/// An interactive shell. It ends with its [`Computer`] at the latest.
+struct Terminal {
+    keyboard: ChildStdin,
+    output: Receiver<Vec<u8>>,
+    unread: Vec<u8>,
+}
+
+impl Terminal {
+    /// Pastes the blocks of a page, and compares the answers.
+    fn follow(&mut self, steps: &[Step]) {
+        for Step { commands, answer } in steps {
+            let mut expected = answer.iter().peekable();
+            for line in self.run(commands) {
+                let is_expected = expected.next_if(|expected| fits(expected, &line)).is_some();
+                let errors = ["error", "ERROR", "Traceback", "bash: ", "zsh: ", "psql:"];
+                let is_error = errors.iter().any(|start| line.starts_with(start)) || line.ends_with("not found");
+                assert!(is_expected || !is_error, "{commands}\nprinted an error: {line}");
+            }
+            assert_eq!(expected.next(), None, "{commands}\ndid not print this line");
+        }
+        // This never ends if the page leaves a job running.
+        self.run("while jobs > ~/jobs; [ -s ~/jobs ]; do sleep 0.1; done");
+    }
+
+    /// Pastes commands, waits for the next prompt, and returns the lines that they have printed.
+    fn run(&mut self, commands: &str) -> Vec<String> {
+        let began = Instant::now();
+        self.paste(commands);
+        let screen: Vec<_> = self.read_until(PASTE_ON).lines().map(visible).collect();
+        println!("{}\n({:.1?})\n", screen.join("\n"), began.elapsed());
+        screen
+    }
+
+    fn paste(&mut self, commands: &str) {
+        println!("$ {commands}");
+        write!(self.keyboard, "\x1b[200~{commands}\x1b[201~\r").unwrap();
+        self.read_until(PASTE_OFF);
+    }
+
+    /// Returns the output before `mark`.
+    fn read_until(&mut self, mark: &str) -> String {
+        let deadline = Instant::now() + PATIENCE;
+        loop {
+            if let Some(at) = self.unread.windows(mark.len()).position(|bytes| bytes == mark.as_bytes()) {
+                let read: Vec<_> = self.unread.drain(..at + mark.len()).take(at).collect();
+                return String::from_utf8_lossy(&read).into_owned();
+            }
+            match self.output.recv_timeout(deadline.saturating_duration_since(Instant::now())) {
+                Ok(bytes) => self.unread.extend(bytes),
+                Err(error) => panic!("{error}; the screen shows:\n{}", String::from_utf8_lossy(&self.unread)),
+            }
         }
     }
+}
+
+/// What remains of a line on the screen: without escape sequences, and without overwritten text.
+fn visible(line: &str) -> String {
+    let mut parts = line.trim_end_matches('\r').rsplit('\r').next().unwrap().split("\x1b[");
+    let first = parts.next().unwrap().to_owned();
+    parts.fold(first, |text, part| text + part.split_once(char::is_alphabetic).map_or("", |(_, rest)| rest))
 }
 
 /// A PostgreSQL server with a socket in this folder, and without a port.
@@ -178,139 +335,10 @@ impl Postgres {
         shell.args(["-c", script, "sh"]).arg(self.0.path()).args([options, action]).current_dir("/");
         shell.stdin(Stdio::null()).stdout(Stdio::null()).status().is_ok_and(|status| status.success())
     }
-
-    /// Creates a database, and returns the variables for `psql`.
-    fn database(&self, name: &str) -> Vec<(&'static str, String)> {
-        let folder = self.0.path().display().to_string();
-        let variables = vec![("PGHOST", folder), ("PGUSER", "postgres".to_owned()), ("PGDATABASE", name.to_owned())];
-        assert!(Command::new("createdb").envs(variables.clone()).status().unwrap().success());
-        variables
-    }
 }
 
 impl Drop for Postgres {
     fn drop(&mut self) {
         self.control("stop", "");
     }
-}
-
-fn page(path: &str) -> String {
-    fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)).unwrap()
-}
-
-/// A part of the README, from its heading to the next one.
-fn job(heading: &str) -> String {
-    let readme = page("README.md");
-    let (_, from) = readme.split_once(&format!("### {heading}\n")).expect(heading);
-    from.split("\n##").next().unwrap().to_owned()
-}
-
-#[test]
-fn a_card_is_never_charged_twice() {
-    let mut reader = Reader::new();
-    reader.follow(&job("Never charge twice"));
-    assert_eq!(reader.lines("charges.log"), ["order 42", "order 43"]);
-}
-
-#[test]
-fn a_cron_job_on_three_machines_runs_once() {
-    let mut reader = Reader::new();
-    let job = job("A cron job on three machines that runs once");
-    for (name, text) in scripts(&job) {
-        fs::write(reader.folder().join(name), text).unwrap();
-    }
-    // The line as cron passes it to the shell.
-    let line = blocks(&job, "crontab")[0].split_whitespace().skip(5).collect::<Vec<_>>().join(" ").replace("\\%", "%");
-    let shells: Vec<_> = (0..3)
-        .map(|machine| {
-            let output = fs::File::create(reader.folder().join(format!("mail-{machine}"))).unwrap();
-            let shell = reader.shell(&format!("exec {line}"), output);
-            if machine == 0 {
-                reader.wait_until("reports.log", |lines| lines.len() == 1);
-            }
-            shell
-        })
-        .collect();
-    // The first machine dies in the middle.
-    reader.shells = shells;
-    reader.shells[0].kill().unwrap();
-    let codes: Vec<_> = reader.shells.iter_mut().map(|shell| shell.wait().unwrap().code()).collect();
-    assert_eq!(codes, [None, Some(0), Some(0)]);
-    assert_eq!(reader.lines("reports.log").len(), 2, "one began, and one did it after that");
-    let mails: Vec<_> = (1..3).flat_map(|machine| reader.lines(&format!("mail-{machine}"))).collect();
-    assert!(mails.is_empty(), "cron would send a mail: {mails:?}");
-    // Another run on the same day does nothing.
-    reader.type_in(&line);
-    assert_eq!(reader.lines("reports.log").len(), 2);
-}
-
-#[test]
-fn a_worker_that_dies_sends_no_second_mail() {
-    let mut reader = Reader::new();
-    reader.follow(&job("A worker pool that sends mails"));
-    let done = || json(&reader.server.address, &["queue", "jobs", "mails", "--state", "done"]);
-    wait_for("the job to be done", PATIENCE, || done()["jobs"].as_array().is_some_and(|jobs| jobs.len() == 1));
-    assert_eq!(reader.lines("mails.log"), ["ada@example.org"]);
-}
-
-#[test]
-fn settings_reach_a_program_that_runs_and_survive_the_server() {
-    let mut reader = Reader::new();
-    let job = job("Settings with live reload");
-    reader.follow(&job);
-    reader.wait_until("app.log", |lines| lines.last().is_some_and(|line| line.contains("200")));
-    assert!(reader.lines("app.log")[0].contains("100"), "it began with the first settings");
-    // Without a server it starts with the settings that it had last.
-    reader.server.kill();
-    let seen = reader.lines("app.log").len();
-    let start = steps(&job).into_iter().find(|(command, _)| command.contains("config run")).unwrap().0;
-    reader.type_in(&start);
-    reader.wait_until("app.log", |lines| lines.len() > seen && lines.last().unwrap().contains("200"));
-}
-
-#[test]
-fn another_one_leads_when_the_leader_is_killed() {
-    let mut reader = Reader::new();
-    reader.follow(&job("One leader"));
-    reader.wait_until("leaders.log", |lines| lines.len() == 2);
-    assert_eq!(reader.lines("leaders.log"), ["ann leads", "bob leads"]);
-}
-
-#[test]
-fn every_recipe_works_as_it_stands() {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/recipes");
-    let mut pages: Vec<_> = fs::read_dir(folder).unwrap().map(|entry| entry.unwrap().path()).collect();
-    pages.retain(|page| page.file_name().is_some_and(|name| name != "README.md"));
-    assert!(pages.len() >= 5, "{pages:?}");
-    let postgres = &Postgres::start();
-    // All pages run at the same time, because they mostly wait.
-    std::thread::scope(|scope| {
-        for page in &pages {
-            scope.spawn(move || {
-                let mut reader = Reader::new();
-                reader.database = postgres.database(page.file_stem().unwrap().to_str().unwrap());
-                reader.follow(&fs::read_to_string(page).unwrap());
-            });
-        }
-    });
-}
-
-/// The program `make-report` does not exist, so this script fails after its first step.
-#[test]
-fn a_report_that_fails_leaves_the_last_one_as_it_is() {
-    let mut reader = Reader::new();
-    let page = page("docs/guards-objects.md");
-    let script = blocks(&page, "sh").into_iter().find(|block| block.contains("make-report")).unwrap();
-    fs::write(reader.folder().join("nightly.sh"), script).unwrap();
-    fs::write(reader.folder().join("report.json"), "the last one").unwrap();
-    let printed = reader.type_in("TENURE_TOKEN=34 sh nightly.sh");
-    assert!(printed.contains("make-report"), "{printed}");
-    assert_eq!(reader.lines("report.json"), ["the last one"]);
-}
-
-#[test]
-fn dots_stand_for_any_text() {
-    assert!(fits("done ... ago, and ...", "done 3s ago, and more"));
-    assert!(fits("...", "") && fits("a...", "a") && fits("a ... b", "a x b"));
-    assert!(!fits("a ... b", "a x c") && !fits("a", "ab"));
 }
