@@ -109,7 +109,9 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let down = down(view, |member| answer_of(member).is_some_and(serves));
     out!("{}", verdict(view, &down));
     let StatusGetReply { revision, keys, sessions, locks, waiters, .. } = view;
-    out!("revision {revision}, {keys} keys, {sessions} sessions, {locks} locks held (+{waiters} waiting)");
+    let counted = |(count, thing): (&u64, &str)| format!("{count} {thing}{}", if *count == 1 { "" } else { "s" });
+    let things = [(keys, "key"), (sessions, "session"), (locks, "lock")].map(counted).join(", ");
+    out!("revision {revision}, {things} held (+{waiters} waiting)");
     let mut members: Vec<&v1::Member> = view.members.iter().collect();
     members.sort_by(|a, b| a.name.cmp(&b.name));
     let speech = match &*members {
