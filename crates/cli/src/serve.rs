@@ -278,7 +278,8 @@ pub(crate) fn with_file(all: &[OsString], matches: &ArgMatches) -> Result<Option
             toml::Value::String(text) => format!("--{flag}={text}"),
             toml::Value::Integer(number) => format!("--{flag}={number}"),
             other => {
-                let why = format!("`{flag}` is a {}, but must be a string, an integer or a boolean", other.type_str());
+                let why =
+                    format!("`{flag}` must be a string, an integer or a boolean, but its type is {}", other.type_str());
                 return Err(wrong(why));
             }
         };
@@ -434,7 +435,11 @@ fn end_in_time() -> Result<(), Failure> {
 pub(crate) fn config(args: ServeArgs) -> Result<Config, Failure> {
     let (cluster_secret, peer_tls) = (secret_in(args.cluster_secret_file.as_deref())?, peer_tls(&args));
     let (client_tls, fsync, active_checks) = (client_tls(&args)?, !args.unsafe_no_fsync, !args.no_active_checks);
-    let front = FrontConfig { buffer_bytes_max: args.memory_buffer_limit as usize, ..FrontConfig::default() };
+    let front = FrontConfig {
+        buffer_bytes_max: args.memory_buffer_limit as usize,
+        tour: Some(crate::tour::page::answer),
+        ..FrontConfig::default()
+    };
     macro_rules! config {
         ($($flag:ident)*) => {
             Config {

@@ -4,32 +4,24 @@
 //! that it prints name the member that they are meant for. If a story should show damage but does
 //! not, that is an error.
 
-use std::convert::Infallible;
+pub(crate) mod page;
+
+use std::fmt::Display;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::Arc;
 
-use bytes::Bytes;
 use clap::Args;
-use http::{HeaderValue, Request, Response, header};
-use http_body_util::{BodyExt as _, Full, StreamBody};
-use hyper::body::Frame;
-use hyper_util::rt::{TokioIo, TokioTimer};
 use serde_json::{Value, json};
-use tenure_server::Sites;
 use tenure_tour::book::{self, USUAL, addressed, needs_member};
 use tenure_tour::quiz::QUESTIONS;
-use tenure_tour::scene::{Kind, Step};
 use tenure_tour::stage::clean_up;
-use tenure_tour::{Ending, Listener, Played, Progress, STORIES, Stage, Story, StoryRun, Tone, svg};
-use tokio::net::TcpListener;
-use tokio::sync::{Mutex, Semaphore, mpsc};
-use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::UnboundedReceiverStream;
+use tenure_tour::terminal::{self, Colours};
+use tenure_tour::{Ending, GROUPS, Played, Progress, Scene, Stage, Story, StoryRun, Tone};
+use tokio::sync::Semaphore;
 
-use crate::answers::wrapped;
 use crate::common::{Done, Failure, exit};
 use crate::signals::end_requested;
 
@@ -70,13 +62,14 @@ pub(crate) struct TourArgs {
     /// Write the chapters of docs/tour into this folder
     #[arg(long, value_name = "DIR", hide = true)]
     chapters: Option<PathBuf>,
+    /// Print the events of the story for the page, until standard input is closed
+    #[arg(long, requires = "story", hide = true)]
+    events: bool,
 }
 
 pub(crate) async fn run(args: TourArgs) -> Done {
     if args.serve {
-        let done = serve(args.listen).await;
-        clean_up();
-        return done;
+        return page::serve(args.listen).await;
     }
     tokio::select! {
         done = run_once(args) => done,
@@ -99,12 +92,19 @@ async fn run_once(args: TourArgs) -> Done {
     }
     let chosen: Vec<&'static Story> = match &args.story {
         Some(name) => vec![find(name)?],
-        None if args.all || args.json || args.html.is_some() || args.chapters.is_some() => STORIES.to_vec(),
+        None if args.all || args.json || args.html.is_some() || args.chapters.is_some() => {
+            tenure_tour::stories().collect()
+        }
         None => {
-            list();
+            print(terminal::list());
             return Ok(ExitCode::SUCCESS);
         }
     };
+    if args.events {
+        page::print_events(chosen[0]).await;
+        clean_up();
+        return Ok(ExitCode::SUCCESS);
+    }
     let is_printed = !args.json && args.html.is_none() && args.chapters.is_none();
     if is_printed && args.story.is_some() {
         return play_live(chosen[0]).await;
@@ -132,25 +132,6 @@ fn find(name: &str) -> Result<&'static Story, Failure> {
         .ok_or_else(|| Failure::usage(format!("unknown story `{name}`")).hint("`tenure tour` lists them"))
 }
 
-/// The story that comes after this one.
-fn next_of(story: &Story) -> Option<&'static Story> {
-    let at = STORIES.iter().position(|known| known.name == story.name)?;
-    STORIES.get(at + 1).copied()
-}
-
-fn list() {
-    let mut theme = None;
-    for story in STORIES {
-        if theme != Some(story.theme) {
-            theme = Some(story.theme);
-            out!("\n{}", story.theme.title());
-        }
-        out!("  {:<22}{}", story.name, story.title);
-    }
-    out!("\n`tenure tour NAME` runs one: first without what prevents the failure, then with it.");
-    out!("Begin with `tenure tour {}`. `tenure tour --serve` shows them in a browser, with pictures.", STORIES[0].name);
-}
-
 // ---- Playing ----
 
 fn failed(error: anyhow::Error) -> Failure {
@@ -159,7 +140,7 @@ fn failed(error: anyhow::Error) -> Failure {
 
 /// Plays a story without printing it.
 async fn play(story: &'static Story) -> anyhow::Result<StoryRun> {
-    tenure_tour::tell(story, Arc::new(|_, _| {}), |_| {}).await
+    tenure_tour::tell(story, Arc::new(|_| {}), |_| {}).await
 }
 
 /// Plays several stories at the same time, and prints them in order.
@@ -179,13 +160,7 @@ async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<
     for task in playing {
         let outcome = task.await.map_err(|error| failed(error.into()))?.map_err(failed)?;
         if is_printed {
-            begin(outcome.story);
-            for played in &outcome.acts {
-                open(played.act);
-                played.scene.steps.iter().for_each(|step| print_step(&played.scene.lanes, step));
-                close(&played.ending);
-            }
-            end(&outcome, USUAL);
+            print(colours().story(&outcome, USUAL));
         }
         all.push(outcome);
     }
@@ -195,21 +170,20 @@ async fn play_all(stories: Vec<&'static Story>, is_printed: bool) -> Result<Vec<
 /// Plays a story, and prints each step as it happens. On a terminal, a member then keeps running so
 /// that the user can try the commands.
 async fn play_live(story: &'static Story) -> Done {
-    begin(story);
-    let outcome = tenure_tour::tell(story, Arc::new(print_step), |progress| match progress {
-        Progress::Begins(act) => open(act),
-        Progress::Ended(played) => close(&played.ending),
+    print(terminal::opening(story));
+    let on_step = |scene: &Scene| scene.steps.last().into_iter().for_each(|step| print(colours().step(scene, step)));
+    let outcome = tenure_tour::tell(story, Arc::new(on_step), |progress| match progress {
+        Progress::Begins(act) => print(terminal::act(act) + "\n"),
+        Progress::Ended(played) => print(colours().ending(&played.ending)),
     });
     let outcome = outcome.await.map_err(failed)?;
     let is_watched = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
     if !is_watched || !story.commands.iter().any(|command| needs_member(command)) {
-        end(&outcome, USUAL);
-        print_next(story);
+        print_end(&outcome, USUAL);
         return Ok(ExitCode::SUCCESS);
     }
-    let stage = Stage::open(Arc::new(|_, _| {})).await.map_err(failed)?;
-    end(&outcome, &stage.address());
-    print_next(story);
+    let stage = Stage::open(Arc::new(|_| {})).await.map_err(failed)?;
+    print_end(&outcome, &stage.address());
     out!("\nA member for these commands runs until you press Enter.");
     let _ = tokio::task::spawn_blocking(|| std::io::stdin().lock().read_line(&mut String::new())).await;
     stage.close().await;
@@ -218,80 +192,20 @@ async fn play_live(story: &'static Story) -> Done {
 
 // ---- Printing ----
 
-fn coloured(tone: Tone, text: &str) -> String {
-    let code = match tone {
-        Tone::Plain => return text.to_owned(),
-        Tone::Held => "34",
-        Tone::Waiting => "33",
-        Tone::Done => "32",
-        Tone::Over => "2",
-        Tone::Wrong => "1;31",
-    };
-    let is_shown = std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none();
-    if is_shown { format!("\x1b[{code}m{text}\x1b[0m") } else { text.to_owned() }
+fn colours() -> Colours {
+    Colours(std::io::stdout().is_terminal() && std::env::var_os("NO_COLOR").is_none())
 }
 
-fn paragraph(indent: &str, text: &str) {
-    print(&wrapped(indent, text));
-}
-
-/// Prints a line with colours, which `out!` would escape.
-fn print(line: &str) {
+/// Prints lines with colours, which `out!` would escape.
+fn print(lines: impl Display) {
     // The reader may have gone.
-    let _ = writeln!(std::io::stdout(), "{line}");
+    let _ = writeln!(std::io::stdout(), "{lines}");
 }
 
-fn begin(story: &Story) {
-    print(&format!("\n{}\n", story.title.to_uppercase()));
-    paragraph("  ", story.intro);
-}
-
-fn open(act: &tenure_tour::Act) {
-    print("");
-    paragraph("  ", &format!("{}: {}", book::heading(act).to_uppercase(), act.says));
-    print("");
-}
-
-/// What a step did, and to which lane.
-fn deed(lanes: &[String], step: &Step) -> String {
-    let to = match step.kind {
-        Kind::Mark { to: Some(to) } => format!(" → {}", lanes[to]),
-        _ => String::new(),
-    };
-    format!("{} {}{to}", step.tone.sign(), step.text)
-}
-
-fn print_step(lanes: &[String], step: &Step) {
-    let text = coloured(step.tone, &deed(lanes, step));
-    print(&format!("  {:>6.2} s  {:<14}{text}", step.at_us as f64 / 1e6, lanes[step.lane]));
-}
-
-fn close(ending: &Ending) {
-    let tone = if ending.damage > 0 { Tone::Wrong } else { Tone::Done };
-    print(&format!("\n  {}", coloured(tone, &format!("{} {}", tone.sign(), ending.says))));
-    ending.numbers.iter().for_each(|(name, value)| print(&format!("      {name}: {value}")));
-}
-
-fn end(outcome: &StoryRun, address: &str) {
-    let story = outcome.story;
-    if let Some(why) = &outcome.skipped {
-        print(&format!("\n  Not played here: {why}"));
-    }
-    print("");
-    paragraph("  ", &format!("REMEMBER: {}", story.rule));
-    if !story.commands.is_empty() {
-        print("");
-        story.commands.iter().for_each(|command| print(&format!("  $ {}", addressed(command, address))));
-    }
-    if !story.code.is_empty() {
-        print("");
-        story.code.lines().for_each(|line| print(&format!("  {line}")));
-    }
-}
-
-fn print_next(story: &Story) {
-    if let Some(next) = next_of(story) {
-        print(&format!("\n  Next: tenure tour {}", next.name));
+fn print_end(outcome: &StoryRun, address: &str) {
+    print(terminal::rule(outcome, address));
+    if let Some(next) = outcome.story.next() {
+        print(format!("\n  Next: tenure tour {}", next.name));
     }
 }
 
@@ -306,8 +220,10 @@ fn document(outcome: &StoryRun) -> Value {
         })
     };
     let story = outcome.story;
+    let group = GROUPS.iter().find(|(_, stories)| stories.iter().any(|known| known.name == story.name));
     json!({
-        "name": story.name, "theme": story.theme.title(), "title": story.title, "intro": story.intro, "rule": story.rule,
+        "name": story.name, "theme": group.map(|(title, _)| title), "title": story.title, "intro": story.intro,
+        "rule": story.rule,
         "commands": story.commands.iter().map(|command| addressed(command, USUAL)).collect::<Vec<_>>(),
         "acts": outcome.acts.iter().map(act).collect::<Vec<_>>(), "skipped": outcome.skipped,
     })
@@ -319,30 +235,27 @@ async fn quiz() -> Done {
     let mut right = 0;
     let mut asked = 0;
     for (number, question) in QUESTIONS.iter().enumerate() {
-        print("");
-        paragraph("", &format!("{}. {}", number + 1, question.question));
-        question.answers.iter().enumerate().for_each(|(at, answer)| paragraph(&format!("   {}  ", at + 1), answer));
+        print(terminal::question(number + 1, question));
         let Some(choice) = choose(question.answers.len())? else { break };
         asked += 1;
         let is_right = choice == question.right;
         right += usize::from(is_right);
         let verdict = if is_right {
-            coloured(Tone::Done, "✓ Right.")
+            colours().paint(Tone::Done, "✓ Right.")
         } else {
-            coloured(Tone::Wrong, &format!("✗ It is {}.", question.right + 1))
+            colours().paint(Tone::Wrong, &format!("✗ It is {}.", question.right + 1))
         };
-        print(&format!("\n{verdict}"));
-        paragraph("", question.why);
-        print(&format!("\nSee it: tenure tour {}", question.story));
+        print(format!("\n{verdict}"));
+        print(terminal::paragraph("", question.why));
+        print(format!("\nSee it: tenure tour {}", question.story));
         let outcome = play(find(question.story)?).await.map_err(failed)?;
         for played in &outcome.acts {
-            print("");
-            paragraph("  ", &format!("{}: {}", book::heading(played.act), played.act.says));
-            close(&played.ending);
+            print(terminal::act(played.act));
+            print(colours().ending(&played.ending));
         }
     }
     if asked > 0 {
-        print(&format!("\n{right} of {asked} were right."));
+        print(format!("\n{right} of {asked} were right."));
     }
     Ok(ExitCode::SUCCESS)
 }
@@ -360,109 +273,9 @@ fn choose(answers: usize) -> Result<Option<usize>, Failure> {
         }
         match line.trim().parse::<usize>() {
             Ok(number) if (1..=answers).contains(&number) => return Ok(Some(number - 1)),
-            _ => print(&format!("Type a number from 1 to {answers}.")),
+            _ => print(format!("Type a number from 1 to {answers}.")),
         }
     }
-}
-
-// ---- In a browser ----
-
-type Page = http_body_util::combinators::UnsyncBoxBody<Bytes, Infallible>;
-
-async fn serve(listen: SocketAddr) -> Done {
-    let listener =
-        TcpListener::bind(listen).await.map_err(|error| Failure::usage(format!("--listen {listen}: {error}")))?;
-    out!("The stories are at http://{}/", listener.local_addr()?);
-    err!("Ctrl-C ends them.");
-    // Only one story runs at a time, so that others do not affect its timing.
-    let turn = Arc::new(Mutex::new(()));
-    let sites = Arc::new(Sites::default());
-    let mut ending = std::pin::pin!(end_requested());
-    loop {
-        let accepted = tokio::select! {
-            accepted = listener.accept() => accepted,
-            _ = &mut ending => return Ok(ExitCode::SUCCESS),
-        };
-        // A connection that was closed at once must not end the server.
-        let Ok((stream, _)) = accepted else { continue };
-        let (turn, sites) = (turn.clone(), sites.clone());
-        let service = hyper::service::service_fn(move |request| {
-            let answer = page(&request, &sites, turn.clone());
-            async move { Ok::<_, Infallible>(answer) }
-        });
-        tokio::spawn(
-            hyper::server::conn::http1::Builder::new()
-                .timer(TokioTimer::new())
-                .serve_connection(TokioIo::new(stream), service),
-        );
-    }
-}
-
-fn page<B>(request: &Request<B>, sites: &Sites, turn: Arc<Mutex<()>>) -> Response<Page> {
-    let whole = |text: String| Full::new(Bytes::from(text)).boxed_unsync();
-    // A page of another site must not start stories on this machine, neither by a link nor by DNS
-    // rebinding.
-    let value = |name| request.headers().get(name).and_then(|value| value.to_str().ok());
-    let is_foreign = sites.judge(request).is_err()
-        || value("sec-fetch-site").is_some_and(|site| site != "same-origin" && site != "none")
-        || value("origin").is_some_and(|origin| origin.strip_prefix("http://") != value("host"));
-    let name = request.uri().path().trim_matches('/');
-    let (status, body) = match tenure_tour::find(name) {
-        _ if is_foreign => {
-            (403, whole("open this page at the address that `tenure tour --serve` printed\n".to_owned()))
-        }
-        Some(story) => (200, running(story, turn)),
-        None if name.is_empty() => (200, whole(contents())),
-        None => (404, whole("unknown story\n".to_owned())),
-    };
-    let mut response = Response::new(body);
-    *response.status_mut() = http::StatusCode::from_u16(status).unwrap_or_default();
-    let kind = if status == 200 { "text/html; charset=utf-8" } else { "text/plain" };
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    response
-}
-
-fn contents() -> String {
-    let items: String = STORIES
-        .iter()
-        .map(|story| format!("<li><a href=\"/{}\">{}</a></li>\n", story.name, svg::escaped(story.title)))
-        .collect();
-    format!(
-        "{}<p>Each story is run on this machine when you open it.</p>\n<ol>\n{items}</ol>\n</body>\n</html>\n",
-        book::head("What goes wrong when programs run at the same time")
-    )
-}
-
-/// A page that grows while the story is played.
-fn running(story: &'static Story, turn: Arc<Mutex<()>>) -> Page {
-    let (sender, receiver) = mpsc::unbounded_channel::<String>();
-    tokio::spawn(async move {
-        let _turn = turn.lock().await;
-        let _ = sender.send(format!("{}<p>{}</p>\n<pre>", book::head(story.title), svg::escaped(story.intro)));
-        let steps = sender.clone();
-        let listener: Listener = Arc::new(move |lanes, step| {
-            let (at, who) = (step.at_us as f64 / 1e6, &lanes[step.lane]);
-            let line = format!("{at:>6.2} s  {who:<14}{}\n", deed(lanes, step));
-            let _ = steps.send(svg::escaped_lines(&line));
-        });
-        let acts = sender.clone();
-        let on_progress = move |progress: Progress<'_>| {
-            if let Progress::Begins(act) = progress {
-                let line = format!("\n{}: {}\n\n", book::heading(act), act.says);
-                let _ = acts.send(svg::escaped_lines(&line));
-            }
-        };
-        let result = match tenure_tour::tell(story, listener, on_progress).await {
-            Ok(outcome) => book::body(&outcome),
-            Err(error) => format!("<p>{}</p>", svg::escaped(&format!("{error:#}"))),
-        };
-        let next = next_of(story).map_or_else(String::new, |next| {
-            format!("<p>Next: <a href=\"/{}\">{}</a></p>", next.name, svg::escaped(next.title))
-        });
-        let _ = sender.send(format!("</pre>\n{result}{next}<p><a href=\"/\">All stories</a></p>\n</body>\n</html>\n"));
-    });
-    let frames = UnboundedReceiverStream::new(receiver).map(|text| Ok(Frame::data(Bytes::from(text))));
-    StreamBody::new(frames).boxed_unsync()
 }
 
 #[cfg(test)]

@@ -217,7 +217,14 @@ pub struct FrontConfig {
     /// How long a PING acknowledgement may be delayed, to send it together with the answer. Zero
     /// turns this off.
     pub ping_hold: Duration,
+    /// Answers the requests below `/tour/`. The program supplies it, because the tour needs this
+    /// crate.
+    pub tour: Option<TourHook>,
 }
+
+/// Takes the method, the path below `/tour/`, and whether the caller may start a story.
+pub type TourHook = fn(&http::Method, &str, bool) -> http::Response<TourBody>;
+pub type TourBody = http_body_util::combinators::UnsyncBoxBody<bytes::Bytes, std::convert::Infallible>;
 
 impl Default for FrontConfig {
     fn default() -> Self {
@@ -243,6 +250,7 @@ impl Default for FrontConfig {
             // Go's client sends a PING with each request. Writing the acknowledgement in a system
             // call of its own costs a fifth of a put.
             ping_hold: Duration::from_millis(2),
+            tour: None,
         }
     }
 }

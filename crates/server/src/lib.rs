@@ -42,7 +42,7 @@ pub use tenure_replica::is_loopback;
 pub use crate::certs::authority::ClusterSecret;
 pub use crate::config::{
     AsEtcd, AsZooKeeper, Compaction, Config, FrontConfig, REVOKED_FILE, TLS_ONLY_FILE, TlsFiles, TlsSettings,
-    TlsVersion,
+    TlsVersion, TourBody, TourHook,
 };
 pub(crate) use crate::config::{member_id, plain};
 pub(crate) use crate::context::Context;

@@ -13,7 +13,7 @@
 //! gRPC requests are not checked: browsers only send HTTP/2 over TLS, and gRPC clients may put any
 //! name into `:authority`.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{Method, Request};
@@ -106,6 +106,14 @@ fn is_from_elsewhere(verb: &Method, headers: &HeaderMap) -> bool {
         && is("sec-fetch-mode", "navigate")
         && is("sec-fetch-dest", "document");
     site != "same-origin" && site != "none" && !is_link
+}
+
+/// True for a caller on loopback, unless its headers reveal a proxy in between.
+pub(crate) fn is_from_this_machine(peer: SocketAddr, headers: &HeaderMap) -> bool {
+    let is_local = |origin: &HeaderValue| origin.to_str().is_ok_and(tenure_replica::is_loopback);
+    peer.ip().to_canonical().is_loopback()
+        && headers.get(header::ORIGIN).is_none_or(is_local)
+        && !["forwarded", "x-forwarded-for", "x-real-ip"].iter().any(|name| headers.contains_key(*name))
 }
 
 /// The host of `host:port`.
@@ -219,6 +227,13 @@ mod tests {
         assert!(Sites::default().judge(&module.body(()).unwrap()).is_ok());
         let frame = [("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "iframe")];
         check("GET", &frame, false);
+    }
+
+    #[test]
+    fn only_loopback_is_this_machine() {
+        for (peer, expected) in [("127.0.0.1:1", true), ("[::ffff:127.0.0.1]:1", true), ("10.0.0.1:1", false)] {
+            assert_eq!(is_from_this_machine(peer.parse().unwrap(), &HeaderMap::new()), expected, "{peer}");
+        }
     }
 
     #[test]

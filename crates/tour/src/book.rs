@@ -6,7 +6,7 @@ use std::fmt::Write as _;
 
 use crate::scene::Scene;
 use crate::svg::{draw, escaped, escaped_lines};
-use crate::{Act, Played, STORIES, StoryRun};
+use crate::{Act, GROUPS, Played, StoryRun};
 
 const STYLE: &str = "body{font:16px/1.55 system-ui,sans-serif;max-width:62rem;margin:2rem auto;padding:0 1rem;color:#1c1f24;background:#f4f5f7}\
     h1{font-size:1.7rem}h2{margin-top:3.5rem}h3{font-size:1rem;color:#4a515c;margin-top:2.2rem}\
@@ -32,7 +32,7 @@ pub fn addressed(command: &str, address: &str) -> String {
 }
 
 /// The beginning of a page, up to its heading.
-pub fn head(title: &str) -> String {
+fn head(title: &str) -> String {
     let title = escaped(title);
     format!(
         "<!doctype html>\n<html lang=\"en\">\n<head>\n<meta charset=\"utf-8\">\n<meta name=\"viewport\" content=\"width=device-width, initial-scale=1\">\n\
@@ -63,7 +63,7 @@ pub fn page(runs: &[StoryRun]) -> String {
 }
 
 /// One story as a part of a page, without its title and its introduction.
-pub fn body(run: &StoryRun) -> String {
+fn body(run: &StoryRun) -> String {
     let (story, mut html) = (run.story, String::new());
     run.acts.iter().for_each(|played| html.push_str(&act(played)));
     if let Some(why) = &run.skipped {
@@ -124,13 +124,9 @@ fn contents() -> String {
     let mut text = "# What goes wrong, and what prevents it\n\nThese chapters are stories of `tenure tour`. Each was run for real: first without the mechanism that\n\
                     prevents the failure, then with it. `tenure tour NAME` runs one on your machine.\n"
         .to_owned();
-    let mut theme = None;
-    for story in STORIES {
-        if theme != Some(story.theme) {
-            theme = Some(story.theme);
-            let _ = write!(text, "\n## {}\n\n", story.theme.title());
-        }
-        let _ = writeln!(text, "- [{}]({}.md)", story.title, story.name);
+    for (title, stories) in GROUPS {
+        let _ = write!(text, "\n## {title}\n\n");
+        text.extend(stories.iter().map(|story| format!("- [{}]({}.md)\n", story.title, story.name)));
     }
     text
 }

@@ -3,13 +3,12 @@
 //! A chapter has an introduction, a section for each act, and the rule at the end. In the section
 //! of an act, everything after the picture is the result of the last recorded run.
 
-use crate::{Act, Played, Playing, Stage, Theme};
+use crate::{Act, Played, Playing, Stage, Story};
 
 /// A story: the texts of its chapter, and what its acts do.
 pub struct Chapter {
     /// As in `tenure tour lost-reply`.
     pub name: &'static str,
-    pub theme: Theme,
     pub title: &'static str,
     /// The situation, in two or three sentences for a reader who has never met it.
     pub intro: &'static str,
@@ -25,7 +24,7 @@ pub struct Chapter {
 
 impl Chapter {
     /// Reads a chapter. `plays` are its acts, in the same order.
-    pub(crate) fn read(theme: Theme, name: &'static str, text: &'static str, plays: &[fn(Stage) -> Playing]) -> Self {
+    pub(crate) fn read(name: &'static str, text: &'static str, plays: &[fn(Stage) -> Playing]) -> Self {
         let sections: Vec<&str> = text.split("\n## ").collect();
         let [opening, acts @ .., rule] = &*sections else { panic!("docs/tour/{name}.md has no sections") };
         assert_eq!(acts.len(), plays.len(), "docs/tour/{name}.md has a section for each act");
@@ -36,30 +35,36 @@ impl Chapter {
         };
         Self {
             name,
-            theme,
             title: paragraph(opening, 0).trim_start_matches("# "),
             intro: paragraph(opening, 1),
             acts: acts.iter().zip(plays).map(act).collect(),
             rule: paragraph(rule, 1),
-            commands: code(rule, "```sh\n").lines().collect(),
+            commands: commands(code(rule, "```sh\n")),
             code: code(rule, "```text\n"),
             text,
         }
     }
 
-    /// The text of the chapter with the results of these acts.
+    /// The story that comes after this one.
+    pub fn next(&self) -> Option<&'static Story> {
+        crate::stories().skip_while(|story| story.name != self.name).nth(1)
+    }
+
+    /// The text of the chapter with the results of these acts, and a link to the next one.
     pub(crate) fn with_results(&self, acts: &[Played]) -> String {
-        let mut sections: Vec<String> = self.text.split("\n## ").map(str::to_owned).collect();
+        let text = self.text.split("\nNext: ").next().unwrap_or_default();
+        let mut sections: Vec<String> = text.split("\n## ").map(str::to_owned).collect();
         for (section, Played { ending, .. }) in sections[1..].iter_mut().zip(acts) {
             let picture_end = section.match_indices("\n\n").nth(2).map_or(section.len(), |(at, _)| at);
             section.truncate(picture_end);
-            *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.says)));
+            *section += &format!("\n\n{}\n", wrapped(&format!("**{}**", ending.says), 100));
             if !ending.numbers.is_empty() {
                 *section += "\n| | |\n| --- | --- |\n";
                 section.extend(ending.numbers.iter().map(|(name, value)| format!("| {name} | {value} |\n")));
             }
         }
-        sections.join("\n## ")
+        let next = self.next().map(|next| format!("\nNext: [{}]({}.md)\n", next.title, next.name));
+        sections.join("\n## ") + &next.unwrap_or_default()
     }
 }
 
@@ -74,13 +79,20 @@ fn code(section: &'static str, fence: &str) -> &'static str {
     block.map_or("", |(code, _)| code)
 }
 
-/// Lines of at most 100 columns.
-fn wrapped(text: &str) -> String {
+/// The commands in a block. An indented line continues the command above it.
+fn commands(block: &'static str) -> Vec<&'static str> {
+    let starts = block.match_indices("\ntenure ").map(|(at, _)| at);
+    let bounds: Vec<usize> = [0].into_iter().chain(starts).chain([block.len()]).collect();
+    bounds.windows(2).map(|pair| block[pair[0]..pair[1]].trim()).collect()
+}
+
+/// Breaks a text between words.
+pub(crate) fn wrapped(text: &str, columns: usize) -> String {
     let mut lines = vec![String::new()];
     for word in text.split_whitespace() {
         match lines.last_mut() {
             Some(line) if line.is_empty() => *line += word,
-            Some(line) if line.chars().count() + 1 + word.chars().count() <= 100 => *line += &format!(" {word}"),
+            Some(line) if line.chars().count() + 1 + word.chars().count() <= columns => *line += &format!(" {word}"),
             _ => lines.push(word.to_owned()),
         }
     }

@@ -20,6 +20,7 @@ pub mod scene;
 pub mod stage;
 mod stories;
 pub mod svg;
+pub mod terminal;
 
 use std::pin::Pin;
 use std::sync::LazyLock;
@@ -30,29 +31,7 @@ use anyhow::{Context as _, Result, bail};
 pub use chapter::Chapter;
 pub use scene::{Scene, Tone};
 pub use stage::{Lane, Listener, Signal, Stage};
-pub use stories::STORIES;
-
-/// The topics of the stories, in reading order.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Theme {
-    Idempotency,
-    Leases,
-    ExactlyOnce,
-    Locking,
-    Coordination,
-}
-
-impl Theme {
-    pub fn title(self) -> &'static str {
-        match self {
-            Self::Idempotency => "Idempotency",
-            Self::Leases => "Leases and fencing",
-            Self::ExactlyOnce => "Exactly once",
-            Self::Locking => "Locking",
-            Self::Coordination => "Coordination",
-        }
-    }
-}
+pub use stories::GROUPS;
 
 /// A story. Its chapter is read when the story is first used.
 pub type Story = LazyLock<Chapter>;
@@ -166,7 +145,12 @@ pub async fn tell(story: &'static Story, listener: Listener, mut report: impl Fn
     Ok(run)
 }
 
+/// All stories, in reading order.
+pub fn stories() -> impl Iterator<Item = &'static Story> {
+    GROUPS.iter().flat_map(|(_, stories)| stories.iter().copied())
+}
+
 /// The story with this name.
 pub fn find(name: &str) -> Option<&'static Story> {
-    STORIES.iter().copied().find(|story| story.name == name)
+    stories().find(|story| story.name == name)
 }

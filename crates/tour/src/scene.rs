@@ -63,7 +63,7 @@ pub struct Step {
     pub lane: usize,
     pub kind: Kind,
     pub tone: Tone,
-    /// A few words, such as `writes: refused`.
+    /// A few words, such as `waits for the lock`.
     pub text: String,
 }
 
@@ -83,6 +83,15 @@ impl Scene {
             self.lanes.push(name.to_owned());
             self.lanes.len() - 1
         })
+    }
+
+    /// What a step did, and to which lane.
+    pub fn deed(&self, step: &Step) -> String {
+        let to = match step.kind {
+            Kind::Mark { to: Some(to) } => format!(" → {}", self.lanes[to]),
+            _ => String::new(),
+        };
+        format!("{} {}{to}", step.tone.sign(), step.text)
     }
 
     pub fn to_json(&self) -> Value {

@@ -15,8 +15,8 @@ use tokio::sync::{oneshot, watch};
 
 use crate::scene::{Kind, Scene, Step, Tone};
 
-/// Called with the names of all lanes and each step, as it happens.
-pub type Listener = Arc<dyn Fn(&[String], &Step) + Send + Sync>;
+/// Called with the scene so far, after each step.
+pub type Listener = Arc<dyn Fn(&Scene) + Send + Sync>;
 
 /// The environment of one act. Clones share it.
 #[derive(Clone)]
@@ -40,7 +40,9 @@ static FOLDERS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 /// because destructors do not run then.
 pub fn clean_up() {
     for folder in FOLDERS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
-        let _ = std::fs::remove_dir_all(folder);
+        // A member that is starting may still add files.
+        let is_refilled = |error: std::io::Error| error.kind() == std::io::ErrorKind::DirectoryNotEmpty;
+        let _ = (0..100).all(|_| std::fs::remove_dir_all(&folder).is_err_and(is_refilled));
     }
 }
 
@@ -127,9 +129,8 @@ impl Stage {
     fn add(&self, lane: usize, kind: Kind, tone: Tone, text: String) {
         let mut scene = self.scene();
         let at_us = self.inner.began.elapsed().as_micros() as u64;
-        let step = Step { at_us, lane, kind, tone, text };
-        (self.inner.listener)(&scene.lanes, &step);
-        scene.steps.push(step);
+        scene.steps.push(Step { at_us, lane, kind, tone, text });
+        (self.inner.listener)(&scene);
     }
 }
 
@@ -162,6 +163,7 @@ impl Lane {
     }
 
     /// Records something that goes from here to another lane: a request, an answer, a write.
+    /// If the next step is a [`mark`](Self::mark) there, it is drawn as the effect.
     pub fn sends(&self, to: &Self, tone: Tone, text: impl Into<String>) {
         self.stage.add(self.number, Kind::Mark { to: Some(to.number) }, tone, text.into());
     }

@@ -2,7 +2,9 @@
 //!
 //! The picture needs no script and no style sheet. Colours and sizes are attributes, so it looks
 //! the same in a file, in a mail and under any content policy. Each colour also has a sign. All
-//! texts are escaped.
+//! texts are escaped. The classes let the page of the tour change the colours, and animate a step.
+//!
+//! The position of a step only depends on earlier steps, so nothing moves while a picture grows.
 
 use std::fmt::Write as _;
 
@@ -13,8 +15,8 @@ const NAMES: f64 = 118.0;
 const LANE: f64 = 58.0;
 const BAR: f64 = 24.0;
 const TOP: f64 = 14.0;
-/// The width of a letter. Some systems have wide fonts.
-const LETTER: f64 = 6.7;
+/// The distance from a point, or from the beginning of a bar, to its text.
+const INSET: f64 = 8.0;
 const GAP: f64 = 26.0;
 /// The width of the lanes if there is a time axis.
 const TIMED: f64 = 840.0;
@@ -61,8 +63,16 @@ pub fn escaped_lines(text: &str) -> String {
     text.split('\n').map(escaped).collect::<Vec<_>>().join("\n")
 }
 
-fn width(text: &str) -> f64 {
-    text.chars().count() as f64 * LETTER
+/// The width of a text in DejaVu Sans, which is wider than the fonts of other systems.
+pub fn width(text: &str) -> f64 {
+    let letter = |char| match char {
+        ' ' | 'i' | 'j' | 'l' | '.' | ',' | ':' | '\'' => 3.8,
+        'f' | 'r' | 't' | '-' => 4.8,
+        'm' | 'w' | 'M' | 'W' | '\u{2026}'.. => 11.0,
+        'A'..='Z' => 8.6,
+        _ => 7.5,
+    };
+    text.chars().map(letter).sum()
 }
 
 /// The text beside a mark, with the sign of its colour.
@@ -70,24 +80,39 @@ fn marked(step: &Step) -> String {
     if step.tone == Tone::Plain { step.text.clone() } else { format!("{} {}", step.tone.sign(), step.text) }
 }
 
+/// The lane that the arrow of a step points to, if it has an arrow.
+fn target(step: &Step) -> Option<usize> {
+    match step.kind {
+        Kind::Mark { to } => to.filter(|to| *to != step.lane),
+        _ => None,
+    }
+}
+
 /// The horizontal position of each step. Without a time axis, a step is to the right of the
-/// previous one, and of the texts that are already in its row.
+/// previous one, and of all texts in its way. The effect of a call is at the tip of its arrow.
 fn places(scene: &Scene) -> Vec<f64> {
     if scene.by_time {
         let last = scene.steps.last().map_or(1, |step| step.at_us.max(1));
         return scene.steps.iter().map(|step| NAMES + TIMED * step.at_us as f64 / last as f64).collect();
     }
-    // A lane has a row for bars and one for marks.
-    let mut free = vec![[NAMES; 2]; scene.lanes.len()];
-    let mut at = NAMES - GAP;
+    // Where the texts of each row end. From the top, each lane has a row of bars and one of marks.
+    let mut free = vec![NAMES + INSET; 2 * scene.lanes.len()];
+    let (mut at, mut called) = (NAMES - GAP, None);
     let place = |step: &Step| {
-        let row = usize::from(step.kind != Kind::State);
-        at = (at + GAP).max(free[step.lane][row]);
-        if step.kind == Kind::Idle {
+        let (bars, marks) = (2 * step.lane, 2 * step.lane + 1);
+        let in_the_way = match (step.kind, target(step)) {
+            (_, Some(to)) => marks.min(2 * to + 1)..=marks.max(2 * to + 1),
+            (Kind::State, _) => bars..=bars,
             // The previous bar ends here, so its text must fit before this position.
-            at = at.max(free[step.lane][0]);
+            (Kind::Idle, _) => bars..=marks,
+            (Kind::Mark { .. }, _) => marks..=marks,
+        };
+        if called != Some(step.lane) || step.kind != (Kind::Mark { to: None }) {
+            at = free[in_the_way].iter().copied().fold(at + GAP, f64::max);
         }
-        free[step.lane][row] = at + width(&marked(step)) + 22.0;
+        called = target(step);
+        let (row, text) = if step.kind == Kind::State { (bars, step.text.clone()) } else { (marks, marked(step)) };
+        free[row] = at + INSET + width(&text) + 12.0;
         at
     };
     scene.steps.iter().map(place).collect()
@@ -98,41 +123,25 @@ pub fn draw(scene: &Scene, title: &str) -> String {
     let places = places(scene);
     let ends =
         scene.steps.iter().zip(&places).map(|(step, at)| at + if scene.by_time { 0.0 } else { width(&marked(step)) });
-    let right = ends.fold(NAMES + 100.0, f64::max) + 24.0;
+    let right = ends.fold(NAMES + 100.0, f64::max) + INSET + 20.0;
     let bottom = TOP + LANE * scene.lanes.len() as f64;
     let height = bottom + if scene.by_time { 26.0 } else { 4.0 };
     let title = escaped(title);
     let mut svg = format!(
         r##"<svg xmlns="http://www.w3.org/2000/svg" width="{right:.0}" height="{height:.0}" viewBox="0 0 {right:.0} {height:.0}" role="img" aria-label="{title}" font-family="system-ui, sans-serif" font-size="12">
 <title>{title}</title>
-<rect width="100%" height="100%" rx="10" fill="#ffffff"/>
+<rect class="paper" width="100%" height="100%" rx="10" fill="#ffffff"/>
 "##
     );
     // Writing to a `String` cannot fail; so below.
-    for (lane, name) in scene.lanes.iter().enumerate() {
-        let top = top_of(lane);
-        let _ = writeln!(
-            svg,
-            r##"<text x="14" y="{:.0}" fill="#1c1f24" font-weight="600">{}</text><line x1="{NAMES}" y1="{:.0}" x2="{:.0}" y2="{:.0}" stroke="#e4e7eb"/>"##,
-            top + 16.0,
-            escaped(name),
-            top + BAR,
-            right - 12.0,
-            top + BAR
-        );
+    for lane in 0..scene.lanes.len() {
+        let (y, end) = (top_of(lane) + BAR, right - 12.0);
+        let _ = writeln!(svg, r##"<line x1="{NAMES}" y1="{y}" x2="{end:.0}" y2="{y}" stroke="#e4e7eb"/>"##);
     }
     if scene.by_time {
         axis(&mut svg, scene, bottom);
     }
-    let marks = scene.steps.iter().zip(&places).filter(|(step, _)| step.kind != Kind::State);
-    // Arrows are drawn behind the bars that they pass.
-    for (step, at) in marks.clone() {
-        if let Kind::Mark { to: Some(to) } = step.kind
-            && to != step.lane
-        {
-            arrow(&mut svg, step, *at, to);
-        }
-    }
+    let group = |number: usize| format!(r#"<g class="{}" data-step="{number}">"#, scene.steps[number].tone.name());
     // Where the texts below the bars of each lane end.
     let mut below = vec![0.0; scene.lanes.len()];
     for (number, step) in scene.steps.iter().enumerate() {
@@ -145,17 +154,37 @@ pub fn draw(scene: &Scene, title: &str) -> String {
             let (from, to) = (places[number], end.unwrap_or(right - 12.0));
             let text_end = from + width(&step.text);
             let is_inside = !scene.by_time || text_end + 14.0 < to;
+            svg += &group(number);
             bar(&mut svg, step, from, to, is_inside);
             // If it does not fit below either, the text is only shown as a tooltip.
             if !is_inside && from > below[step.lane] && text_end < right {
                 caption(&mut svg, step, from);
                 below[step.lane] = text_end + 10.0;
             }
+            svg += "</g>\n";
         }
     }
-    marks.for_each(|(step, at)| mark(&mut svg, scene, step, *at));
-    svg.push_str("</svg>\n");
-    svg
+    // These come after the bars, so that an arrow stays visible where it passes one.
+    for (number, step) in scene.steps.iter().enumerate().filter(|(_, step)| step.kind != Kind::State) {
+        svg += &group(number);
+        if let Some(to) = target(step) {
+            arrow(&mut svg, step, places[number], to);
+        }
+        mark(&mut svg, scene, step, places[number]);
+        svg += "</g>\n";
+    }
+    // The page moves the names over the lanes when it scrolls, so they have a background.
+    let wide = NAMES - INSET;
+    let _ = write!(
+        svg,
+        r##"<g class="names"><rect class="paper" x="-1" y="10" width="{wide}" height="{}" fill="#ffffff"/>"##,
+        bottom - 20.0
+    );
+    for (lane, name) in scene.lanes.iter().enumerate() {
+        let (y, name) = (top_of(lane) + 16.0, escaped(name));
+        let _ = write!(svg, r##"<text x="14" y="{y}" fill="#1c1f24" font-weight="600">{name}</text>"##);
+    }
+    svg + "</g>\n</svg>\n"
 }
 
 fn top_of(lane: usize) -> f64 {
@@ -167,38 +196,34 @@ fn bar(svg: &mut String, step: &Step, from: f64, to: f64, is_inside: bool) {
     let (fill, ink) = colours(step.tone);
     let (top, long) = (top_of(step.lane), (to - from - 2.0).max(2.0));
     let text = escaped(&step.text);
+    let border = if step.tone == Tone::Waiting { r##" stroke="#8a5a00" stroke-dasharray="4 3""## } else { "" };
     let _ = write!(
         svg,
-        r##"<rect x="{from:.1}" y="{top:.0}" width="{long:.1}" height="{BAR}" rx="4" fill="{fill}"><title>{text}</title></rect>"##
+        r##"<rect x="{from:.1}" y="{top:.0}" width="{long:.1}" height="{BAR}" rx="4" fill="{fill}"{border}><title>{text}</title></rect>"##
     );
-    if step.tone == Tone::Waiting {
-        let _ = write!(
-            svg,
-            r##"<rect x="{from:.1}" y="{top:.0}" width="{long:.1}" height="{BAR}" rx="4" fill="none" stroke="#8a5a00" stroke-dasharray="4 3"/>"##
-        );
-    }
     if is_inside {
-        let _ = write!(svg, r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##, from + 7.0, top + 16.0);
+        let _ = write!(svg, r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##, from + INSET, top + 16.0);
     }
-    svg.push('\n');
 }
 
 /// The text of a bar that is too short for it, drawn below the bar.
 fn caption(svg: &mut String, step: &Step, from: f64) {
     let (ink, text, y) = (ink(step.tone), escaped(&step.text), top_of(step.lane) + BAR + 15.0);
-    let _ = writeln!(svg, r##"<text x="{from:.1}" y="{y:.0}" fill="{ink}">{text}</text>"##);
+    let _ = write!(svg, r##"<text x="{from:.1}" y="{y:.0}" fill="{ink}">{text}</text>"##);
 }
 
-/// An arrow from one lane to another. It ends at the near edge of the other lane's bar.
+/// An arrow from the point of a step to the line of another lane, where its effect has a point.
 fn arrow(svg: &mut String, step: &Step, at: f64, to: usize) {
-    let ink = ink(step.tone);
-    let is_down = to > step.lane;
-    let start = if is_down { top_of(step.lane) + BAR } else { top_of(step.lane) };
-    let (end, head) = if is_down { (top_of(to), -6.0) } else { (top_of(to) + BAR, 6.0) };
-    let (left, right, back) = (at - 4.0, at + 4.0, end + head);
-    let _ = writeln!(
+    let down = if to > step.lane { 1.0 } else { -1.0 };
+    let (start, end) = (top_of(step.lane) + BAR, top_of(to) + BAR - 4.0 * down);
+    let (left, right, back) = (at - 4.0, at + 4.0, end - 6.0 * down);
+    let path = format!(
+        r#"<path d="M{at:.1} {start}V{end}L{left:.1} {back}L{at:.1} {end}L{right:.1} {back}" pathLength="1" fill="none" stroke-linejoin="round""#
+    );
+    let _ = write!(
         svg,
-        r##"<path d="M{at:.1} {start:.0}V{end:.0}M{left:.1} {back:.0}L{at:.1} {end:.0}L{right:.1} {back:.0}" fill="none" stroke="{ink}" stroke-width="1.5"/>"##
+        r##"{path} class="halo" stroke="#ffffff" stroke-width="4.5"/>{path} stroke="{}" stroke-width="1.5"/>"##,
+        ink(step.tone)
     );
 }
 
@@ -212,15 +237,8 @@ fn mark(svg: &mut String, scene: &Scene, step: &Step, at: f64) {
         r##"<circle cx="{at:.1}" cy="{line:.0}" r="{radius}" fill="{ink}"><title>{text}</title></circle>"##
     );
     if !scene.by_time && !step.text.is_empty() {
-        // An arrow may pass behind it.
-        let _ = write!(
-            svg,
-            r##"<text x="{:.1}" y="{:.0}" fill="{ink}" stroke="#ffffff" stroke-width="4" stroke-linejoin="round" paint-order="stroke">{text}</text>"##,
-            at + 8.0,
-            line + 17.0
-        );
+        let _ = write!(svg, r##"<text x="{:.1}" y="{:.0}" fill="{ink}">{text}</text>"##, at + INSET, line + 17.0);
     }
-    svg.push('\n');
 }
 
 /// The time axis below the lanes, in whole seconds or tens of them.
@@ -262,6 +280,14 @@ mod tests {
         assert!(places[3] - places[2] > width("the next state"));
         let svg = draw(&scene, "<b>");
         assert!(!svg.contains("<script>") && !svg.contains("<b>") && svg.contains("&quot;&amp;"));
+    }
+
+    #[test]
+    fn the_effect_of_a_call_is_at_the_tip_of_its_arrow() {
+        let step = |lane, to| Step { at_us: 0, lane, kind: Kind::Mark { to }, tone: Tone::Plain, text: "x".repeat(20) };
+        let steps = vec![step(1, None), step(0, Some(1)), step(1, None), step(1, None)];
+        let places = places(&Scene { lanes: vec![String::new(); 2], steps, by_time: false });
+        assert!(places[0] < places[1] && places[1] == places[2] && places[2] < places[3], "{places:?}");
     }
 
     #[test]

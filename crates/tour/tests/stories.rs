@@ -4,8 +4,9 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use tenure_tour::scene::Step;
-use tenure_tour::{Progress, STORIES, StoryRun, book};
+use tenure_tour::quiz::QUESTIONS;
+use tenure_tour::terminal::{self, Colours};
+use tenure_tour::{GROUPS, Progress, Scene, StoryRun, book, svg};
 
 /// Runs all acts of a story; each checks its own damage. The chapter in `docs/tour` must match the
 /// run, except for numbers; `UPDATE=1` rewrites it.
@@ -13,7 +14,7 @@ use tenure_tour::{Progress, STORIES, StoryRun, book};
 async fn shows(name: &str) {
     let story = tenure_tour::find(name).unwrap();
     assert!(story.acts.iter().any(|act| act.guarded) && story.acts.iter().any(|act| !act.guarded), "{name}");
-    let print = |lanes: &[String], step: &Step| println!("{:>14} {} {}", lanes[step.lane], step.tone.sign(), step.text);
+    let print = |scene: &Scene| println!("{}", Colours(false).step(scene, scene.steps.last().unwrap()));
     let run = tenure_tour::tell(story, Arc::new(print), |progress| {
         if let Progress::Ended(played) = progress {
             println!("{:>14} {:?}", "", played.ending);
@@ -21,10 +22,47 @@ async fn shows(name: &str) {
         }
     });
     let run = run.await.unwrap_or_else(|error| panic!("{error:#}"));
+    fits_a_terminal(&Colours(false).story(&run, "127.0.0.1:65535"));
+    run.acts.iter().for_each(|played| has_clear_words(&played.scene));
     match &run.skipped {
         Some(why) => println!("{name} is skipped: {why}"),
         None => is_in_the_book(run),
     }
+}
+
+/// A terminal breaks a longer line wherever it ends, even in a word.
+fn fits_a_terminal(text: &str) {
+    text.lines().for_each(|line| assert!(line.chars().count() <= 80, "too long: {line}"));
+}
+
+/// No arrow crosses a word, and a refusal that prevents damage is called a protection.
+/// `tests/page/test_tour.py` measures the pictures with a real font.
+fn has_clear_words(scene: &Scene) {
+    let picture = svg::draw(scene, "");
+    let numbers = |text: &str| -> Vec<f64> { text.split(['"', ' ', 'V', 'L']).flat_map(str::parse::<f64>).collect() };
+    for text in picture.split("<text ").skip(1) {
+        let (attributes, words) = text.split_once("</text>").unwrap().0.split_once('>').unwrap();
+        assert!(!words.starts_with("✓ refused"), "{words}");
+        let [left, base, ..] = numbers(attributes)[..] else { panic!("{text}") };
+        for arrow in picture.split("<path d=\"M").skip(1) {
+            let [x, start, end, ..] = numbers(arrow)[..] else { panic!("{arrow}") };
+            let is_beside = x + 4.0 < left || x - 4.0 > left + svg::width(words);
+            assert!(is_beside || start.max(end) < base - 11.0 || start.min(end) > base + 3.0, "crossed: {words}");
+        }
+    }
+}
+
+#[test]
+fn the_list_and_the_quiz_fit_a_terminal() {
+    fits_a_terminal(&terminal::list());
+    QUESTIONS.iter().for_each(|question| fits_a_terminal(&terminal::question(10, question)));
+}
+
+#[test]
+fn the_first_groups_are_the_five_jobs_of_the_readme() {
+    let readme = std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../README.md")).unwrap();
+    let places: Vec<_> = GROUPS[..5].iter().map(|(title, _)| readme.find(&format!("# {title}\n"))).collect();
+    assert!(places[0].is_some() && places.is_sorted(), "{places:?}");
 }
 
 fn is_in_the_book(run: StoryRun) {
@@ -66,7 +104,7 @@ macro_rules! stories {
         #[test]
         fn no_story_is_left_out() {
             let tested = [$(stringify!($test)),*].map(|name| name.replace('_', "-"));
-            let missing: Vec<_> = STORIES.iter().filter(|story| !tested.iter().any(|name| name == story.name)).collect();
+            let missing: Vec<_> = tenure_tour::stories().filter(|story| !tested.iter().any(|name| name == story.name)).collect();
             assert!(missing.is_empty(), "{:?}", missing.iter().map(|story| story.name).collect::<Vec<_>>());
         }
     };

@@ -5,10 +5,11 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::common::{http, tenure, tenure_fed};
+use crate::common::{Server, TENURE, http, tenure, tenure_fed, wait_for};
 
 /// A cluster that the tour must not contact. It counts its connections.
 fn production() -> (String, Arc<AtomicUsize>) {
@@ -21,6 +22,10 @@ fn production() -> (String, Arc<AtomicUsize>) {
         }
     });
     (address, count)
+}
+
+fn fits_a_terminal(text: &str) -> bool {
+    text.lines().all(|line| line.chars().count() <= 80)
 }
 
 #[test]
@@ -37,6 +42,7 @@ fn a_story_touches_no_other_cluster_and_its_commands_name_their_own() {
     ] {
         assert!(output.out.contains(expected), "{expected}: {}", output.out);
     }
+    assert!(fits_a_terminal(&output.out), "{}", output.out);
     assert_eq!(connections.load(Ordering::SeqCst), 0);
 }
 
@@ -44,6 +50,7 @@ fn a_story_touches_no_other_cluster_and_its_commands_name_their_own() {
 fn stories_are_listed_and_a_wrong_name_is_refused() {
     let output = tenure("127.0.0.1:1", &["tour"]);
     assert!(output.out.contains("paused-worker") && output.code == 0, "{}", output.out);
+    assert!(fits_a_terminal(&output.out), "{}", output.out);
     let output = tenure("127.0.0.1:1", &["tour", "nothing"]);
     assert!(output.code == 64 && output.err.contains("unknown story `nothing`"), "{}", output.err);
 }
@@ -68,25 +75,68 @@ fn the_quiz_lets_people_predict_and_then_runs_the_experiment() {
     for expected in ["Type a number", "✗ It is 4.", "Ada bought once and paid twice.", "0 of 1 were right"] {
         assert!(said.out.contains(expected), "{expected}: {}", said.out);
     }
+    assert!(fits_a_terminal(&said.out), "{}", said.out);
+}
+
+/// Checks who may start a story below `root`, and runs one.
+fn runs_stories_for_its_own_page(address: &str, root: &str) {
+    let ask = |method, path, headers| http(address, method, &format!("{root}{path}"), headers, b"").unwrap();
+    assert!(ask("GET", "", "").body.contains("./tour.js"));
+    assert!(ask("GET", "stories.json", "").body.contains("Never charge twice"));
+    assert_eq!(ask("GET", "check-first", "").status, 405);
+    assert_eq!(ask("POST", "--all", "").status, 404);
+    for foreign in [
+        "Sec-Fetch-Site: cross-site\r\n",
+        "Host: evil.example\r\nSec-Fetch-Site: same-origin\r\n",
+        "Origin: http://127.0.0.1:1\r\n",
+    ] {
+        assert_eq!(ask("POST", "check-first", foreign).status, 403, "{foreign}");
+    }
+    let events = ask("POST", "check-first", "").body;
+    assert!(events.contains("<svg") && events.contains(r#"{"ended":{"skipped":null}}"#), "{events}");
 }
 
 #[test]
-fn a_browser_sees_a_story_run() {
-    let mut tour = Command::new(env!("CARGO_BIN_EXE_tenure"))
-        .args(["tour", "--serve"])
-        .stdout(Stdio::piped())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
+fn the_tour_serves_its_page() {
+    let mut tour = Command::new(TENURE);
+    let mut tour = tour.args(["tour", "--serve"]).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut line = String::new();
     BufReader::new(tour.stdout.take().unwrap()).read_line(&mut line).unwrap();
-    let address = line.split("http://").nth(1).unwrap().trim().trim_end_matches('/').to_owned();
-    let page = http(&address, "GET", "/lost-reply", "", b"").unwrap();
-    let foreign = http(&address, "GET", "/lost-reply", "Sec-Fetch-Site: cross-site\r\n", b"").unwrap();
-    let rebound = http(&address, "GET", "/", "Host: evil.example\r\nSec-Fetch-Site: same-origin\r\n", b"").unwrap();
-    let other = http(&address, "GET", "/", "Origin: http://127.0.0.1:1\r\n", b"").unwrap();
+    let address = line.split("http://").nth(1).unwrap().trim().trim_end_matches('/');
+    let checked = std::panic::catch_unwind(|| runs_stories_for_its_own_page(address, "/"));
     tour.kill().unwrap();
     tour.wait().unwrap();
-    assert!(page.status == 200 && page.body.contains("<svg") && page.body.contains("</html>"), "{}", page.body);
-    assert_eq!((foreign.status, rebound.status, other.status), (403, 403, 403));
+    checked.unwrap();
+}
+
+#[test]
+fn a_member_runs_stories_apart_from_its_data_and_not_for_strangers() {
+    let server = Server::start(&["--bcrypt-cost", "4"]);
+    runs_stories_for_its_own_page(&server.address, "/tour/");
+    assert_eq!(server.get("/v1/kv/paid/order-42").status, 404, "the story writes this key");
+    assert_eq!(server.get("/tour").status, 307);
+
+    let is_refused = |headers| {
+        let answer = http(&server.address, "POST", "/tour/check-first", headers, b"").unwrap();
+        answer.status == 403 && answer.body.contains("`tenure tour --serve`")
+    };
+    assert!(is_refused("X-Forwarded-For: 10.0.0.1\r\n"));
+    assert!(is_refused("Origin: https://tenure.example.com\r\nSec-Fetch-Site: same-origin\r\n"));
+    assert_eq!(server.post("/v1/users:add", r#"{"name":"root","password":"pw","roles":["root"]}"#).status, 200);
+    assert_eq!(server.post("/v1/access:enable", "{}").status, 200);
+    wait_for("a refusal", Duration::from_secs(60), || is_refused(""));
+    assert_eq!(server.get("/tour/").status, 200);
+}
+
+#[test]
+fn a_story_cleans_up_when_its_parent_is_gone() {
+    let folder = tempfile::tempdir().unwrap();
+    let mut story = Command::new(TENURE);
+    story.args(["tour", "dead-holder", "--events"]).env("TMPDIR", folder.path());
+    let mut story = story.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut events = BufReader::new(story.stdout.take().unwrap()).lines();
+    assert!(events.any(|event| event.unwrap().contains("<svg")));
+    drop((events, story.stdin.take()));
+    assert!(story.wait().unwrap().success());
+    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
 }

@@ -6,7 +6,7 @@
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tenure_machine::{BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
+use tenure_machine::{AccessMode, BEGIN_OUTCOMES, FENCED_KINDS, JOB_STATES, MemberId, Usage, WAIT_BOUNDS_MS};
 
 use crate::Context;
 use crate::call::Call;
@@ -41,6 +41,10 @@ async fn behaviour(context: &Context) -> Result<(), String> {
 impl Health for Context {
     fn cluster(&self) -> u64 {
         self.identity.cluster()
+    }
+
+    fn has_access_control(&self) -> bool {
+        self.access.borrow().mode != AccessMode::Off
     }
 
     fn run(&self, name: &'static str) -> CheckFuture<'_> {

@@ -1,4 +1,4 @@
-//! The plain pages: version, health, metrics, the OpenAPI document and the web page.
+//! The plain pages: version, health, metrics, the OpenAPI document, the web page and the tour.
 //!
 //! `/health`, `/livez`, `/readyz` and `/version` answer like etcd 3.7, because clients and probes
 //! depend on them. Without a majority `/readyz` fails, but `/livez` does not: a restart would not
@@ -17,13 +17,14 @@ use bytes::Bytes;
 use http::header::{ALLOW, CONTENT_TYPE, HeaderValue, LOCATION};
 use http::request::Parts;
 use http::{Method, Response, StatusCode};
+use http_body_util::BodyExt as _;
 
 use crate::call::{Call, Face, Status};
 use crate::doors::http::App;
 use crate::doors::http::body::{Body, full, plain};
 use crate::front::Peer;
 use crate::metrics::Exposition;
-use crate::sites::is_for_people;
+use crate::sites::{is_for_people, is_from_this_machine};
 
 /// The etcd release that the etcd API follows, for `/version` and `Maintenance.Status`.
 pub const ETCD_VERSION: &str = "3.7.3";
@@ -47,6 +48,10 @@ pub trait Health: Send + Sync + 'static {
     /// The id of the cluster, or 0 before the member has one.
     fn cluster(&self) -> u64 {
         0
+    }
+
+    fn has_access_control(&self) -> bool {
+        true
     }
 
     /// Runs the check with this name. The error is a single line.
@@ -78,6 +83,18 @@ pub(crate) async fn serve(app: &App, head: Parts, peer: Peer) -> Response<Body> 
             response.headers_mut().insert(LOCATION, location);
         }
         return response;
+    }
+    if let Some(tour) = app.config.tour.filter(|_| !app.is_for_pages()) {
+        if path == "/tour" {
+            let mut response = plain(StatusCode::TEMPORARY_REDIRECT, "");
+            response.headers_mut().insert(LOCATION, HeaderValue::from_static("tour/"));
+            return response;
+        }
+        if let Some(below) = path.strip_prefix("/tour/") {
+            // A story starts programs. Such a caller can already change all data of this member.
+            let may_run = is_from_this_machine(peer.address, &head.headers) && !app.health.has_access_control();
+            return tour(verb, below, may_run).map(|body| body.map_err(Into::into).boxed_unsync());
+        }
     }
     let is_for_people = is_for_people(path);
     let known =

@@ -7,7 +7,7 @@ use tenure_client::{Code, LockGuard};
 
 use crate::{Ending, Lane, Signal, Stage, Tone};
 
-story!(Leases, "check-at-the-worker", play(false), play(true));
+story!("check-at-the-worker", play(false), play(true));
 
 /// The shortest lease that a member grants here.
 const LEASE: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ async fn write(who: &Lane, shop: &Lane, lock: &LockGuard, price: &str, guarded: 
         Ok(_) if price == "10" => shop.mark(Tone::Wrong, "has the old price"),
         Ok(_) => shop.mark(Tone::Done, "has the new price"),
         Err(error) if error.code() == Some(Code::Fenced) => {
-            shop.mark(Tone::Done, format!("refused: token {} is stale", lock.token()));
+            shop.mark(Tone::Done, format!("protected: token {} is stale", lock.token()));
         }
         Err(error) => return Err(error.into()),
     }

@@ -7,7 +7,7 @@ use tenure_client::{Begun, Counter, StoredResult};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(Idempotency, "check-first", look_first(), begin_first());
+story!("check-first", look_first(), begin_first());
 
 async fn look_first(stage: Stage) -> Result<Ending> {
     let servers = [stage.lane("server 1"), stage.lane("server 2")];

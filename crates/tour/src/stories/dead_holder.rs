@@ -7,7 +7,7 @@ use tenure_client::{Client, Code, EventKind};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(Leases, "dead-holder", plain_key(), lease(), short_lease(), renewed_lease());
+story!("dead-holder", plain_key(), lease(), short_lease(), renewed_lease());
 
 /// A plain key that is used as a lock.
 const KEY: &str = "locks/salaries";
@@ -124,7 +124,11 @@ impl Bank {
 
     fn pay(&mut self, server: &Lane) {
         self.payments += 1;
-        server.sends(&self.lane, if self.payments > 1 { Tone::Wrong } else { Tone::Done }, "pays the salaries");
+        server.sends(&self.lane, Tone::Plain, "pays the salaries");
+        match self.payments {
+            1 => self.lane.mark(Tone::Done, "paid"),
+            _ => self.lane.mark(Tone::Wrong, "paid twice"),
+        }
     }
 
     /// The salaries should be paid exactly once.

@@ -11,7 +11,7 @@ use tokio::time::timeout;
 
 use crate::{Ending, Signal, Stage, Tone};
 
-story!(Coordination, "dead-leader", play(false), play(true));
+story!("dead-leader", play(false), play(true));
 
 /// The address of the leader.
 const KEY: &str = "taxis/leader";
@@ -41,6 +41,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     tokio::select! { () = leads.wait() => {}, ended = &mut server => ended? }
     first.state(Tone::Held, "leads");
     first.sends(&key, Tone::Plain, "writes its address");
+    key.mark(Tone::Plain, "names server 1");
     let mut changes = client.watch(KEY).await?;
     second.state(Tone::Waiting, "watches the key");
     ensure!(order(client).await?, "the leader does not answer");

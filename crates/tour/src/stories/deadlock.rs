@@ -7,7 +7,7 @@ use tenure_client::Code;
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(Locking, "deadlock", time_limit(), found(), both_at_once());
+story!("deadlock", time_limit(), found(), both_at_once());
 
 const ANN: &str = "accounts/ann";
 const BOB: &str = "accounts/bob";
@@ -52,7 +52,7 @@ async fn found(stage: Stage) -> Result<Ending> {
         second.mark(Tone::Waiting, "wants Ann's account");
         let refused = two.lock(ANN).owner("worker 2").wait(LONG).await.err().context("it got both accounts")?;
         ensure!(refused.code() == Some(Code::Deadlock), refused);
-        second.mark(Tone::Done, "refused at once: deadlock");
+        second.mark(Tone::Done, "protected: deadlock detected");
         second.idle("gives Bob's account back");
         bob.release().await?;
         anyhow::Ok(refused)
@@ -100,7 +100,8 @@ impl Bank {
 
     fn moves(&mut self, worker: &Lane) {
         self.transfers += 1;
-        worker.sends(&self.lane, Tone::Done, "moves the money");
+        worker.sends(&self.lane, Tone::Plain, "moves the money");
+        self.lane.mark(Tone::Done, "booked");
     }
 
     fn ending(&self, says: &str) -> Ending {

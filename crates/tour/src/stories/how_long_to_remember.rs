@@ -12,7 +12,7 @@ use tenure_machine::{Answer, Applied, BEHAVIOUR, Batch, Index, LogTime, Machine,
 
 use crate::{Ending, Stage, Tone};
 
-story!(Idempotency, "how-long-to-remember", play(1), play(24), play(30 * 24));
+story!("how-long-to-remember", play(1), play(24), play(30 * 24));
 
 const HOUR_MS: u64 = 3_600_000;
 const NIGHT: u64 = 9;

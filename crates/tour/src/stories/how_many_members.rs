@@ -5,7 +5,7 @@ use tenure_sim::world::{CallOutcome, Cluster};
 
 use crate::{Ending, Stage, Tone};
 
-story!(Coordination, "how-many-members", lose_one_of_two(), split_four(), count());
+story!("how-many-members", lose_one_of_two(), split_four(), count());
 
 const WRITES: u64 = 5;
 

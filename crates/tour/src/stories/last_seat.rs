@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 
 use crate::{Ending, Stage, Tone};
 
-story!(Locking, "last-seat", play(Way::Careless), play(Way::Retry), play(Way::Reserve));
+story!("last-seat", play(Way::Careless), play(Way::Retry), play(Way::Reserve));
 
 const SEATS: u64 = 10;
 const BUYERS: usize = 300;

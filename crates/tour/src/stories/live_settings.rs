@@ -8,7 +8,7 @@ use tokio::time::timeout;
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(Coordination, "live-settings", read_at_start(), follow());
+story!("live-settings", read_at_start(), follow());
 
 const KEY: &str = "shop/coffee";
 const TILLS: [&str; 3] = ["till 1", "till 2", "till 3"];

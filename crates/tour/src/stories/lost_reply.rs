@@ -5,7 +5,7 @@ use tenure_client::{Counter, Error, StoredResult};
 
 use crate::{Ending, Stage, Tone};
 
-story!(Idempotency, "lost-reply", pay(false), pay(true), repeat());
+story!("lost-reply", pay(false), pay(true), repeat());
 
 async fn pay(stage: Stage, has_key: bool) -> Result<Ending> {
     let (phone, shop) = (stage.lane("Ada's phone"), stage.lane("shop"));

@@ -5,7 +5,7 @@ use tenure_client::{Check, Client, Code, Error, Step};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(Locking, "lost-update", play(false), play(true));
+story!("lost-update", play(false), play(true));
 
 const STOCK: &str = "stock/lamps";
 
@@ -29,10 +29,11 @@ async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     if guarded {
         let refused = change(client, &read_by_tom, 5).await.err().context("an old version was changed")?;
         ensure!(refused.code() == Some(Code::Conflict), refused);
-        stock.sends(&tom, Tone::Done, "error: it has changed");
+        stock.mark(Tone::Done, format!("protected: version {} is stale", read_by_tom.version));
         let read_again = read(client, &tom).await?;
         change(client, &read_again, 5).await?;
-        tom.sends(&stock, Tone::Done, "adds 5");
+        tom.sends(&stock, Tone::Plain, "adds 5");
+        stock.mark(Tone::Done, "1 row changed");
     } else {
         let rows = update(client, &read_by_tom, 5).await?;
         stock.mark(Tone::Wrong, format!("{rows} rows changed"));

@@ -1,13 +1,13 @@
 //! The stories, a file for each, in the order in which they are read.
 
-/// Declares the story of a file: its theme, its chapter in `docs/tour`, and the function that runs
-/// each act, with its arguments after the [`Stage`](crate::Stage).
+/// Declares the story of a file: its chapter in `docs/tour`, and the function that runs each act,
+/// with its arguments after the [`Stage`](crate::Stage).
 macro_rules! story {
-    ($theme:ident, $name:literal, $($play:ident($($argument:expr),*)),+) => {
+    ($name:literal, $($play:ident($($argument:expr),*)),+) => {
         pub(super) static STORY: crate::Story = crate::Story::new(|| {
             let text = include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/tour/", $name, ".md"));
             let plays: &[fn(crate::Stage) -> crate::Playing] = &[$(|stage| Box::pin($play(stage, $($argument),*))),+];
-            crate::Chapter::read(crate::Theme::$theme, $name, text, plays)
+            crate::Chapter::read($name, text, plays)
         });
     };
 }
@@ -36,26 +36,20 @@ mod wiki_page;
 
 use crate::Story;
 
-pub static STORIES: &[&Story] = &[
-    &lost_reply::STORY,
-    &who_makes_the_key::STORY,
-    &check_first::STORY,
-    &how_long_to_remember::STORY,
-    &dead_holder::STORY,
-    &paused_worker::STORY,
-    &check_at_the_worker::STORY,
-    &restored_backup::STORY,
-    &three_deliveries::STORY,
-    &two_lost_messages::STORY,
-    &welcome_mail::STORY,
-    &wiki_page::STORY,
-    &lost_update::STORY,
-    &last_seat::STORY,
-    &deadlock::STORY,
-    &dead_leader::STORY,
-    &live_settings::STORY,
-    &sick_instance::STORY,
-    &partition::STORY,
-    &how_many_members::STORY,
-    &plain_database::STORY,
+/// The stories under their headings: the five jobs of the README, then the rest.
+pub static GROUPS: &[(&str, &[&Story])] = &[
+    (
+        "Never charge twice",
+        &[&lost_reply::STORY, &who_makes_the_key::STORY, &check_first::STORY, &how_long_to_remember::STORY],
+    ),
+    ("A cron job on three machines that runs once", &[&dead_holder::STORY]),
+    ("A worker pool that sends mails", &[&three_deliveries::STORY, &two_lost_messages::STORY, &welcome_mail::STORY]),
+    ("Settings with live reload", &[&live_settings::STORY]),
+    ("One leader", &[&dead_leader::STORY, &partition::STORY]),
+    (
+        "When the whole machine freezes",
+        &[&paused_worker::STORY, &check_at_the_worker::STORY, &restored_backup::STORY, &plain_database::STORY],
+    ),
+    ("Shared data", &[&wiki_page::STORY, &lost_update::STORY, &last_seat::STORY, &deadlock::STORY]),
+    ("Several machines", &[&sick_instance::STORY, &how_many_members::STORY]),
 ];

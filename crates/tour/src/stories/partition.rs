@@ -5,7 +5,7 @@ use tenure_sim::world::{CallOutcome, Cluster};
 
 use crate::{Ending, Stage, Tone};
 
-story!(Coordination, "partition", by_guessing(), by_majority());
+story!("partition", by_guessing(), by_majority());
 
 /// Simulated time, in ms.
 const CUT: std::ops::Range<u64> = 1_000..2_000;

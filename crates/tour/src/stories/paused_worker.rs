@@ -7,7 +7,7 @@ use tenure_guard::files;
 
 use crate::{Ending, Lane, Signal, Stage, Tone};
 
-story!(Leases, "paused-worker", play(false), play(true));
+story!("paused-worker", play(false), play(true));
 
 /// The shortest lease that a member grants here.
 const LEASE: Duration = Duration::from_secs(1);
@@ -62,7 +62,7 @@ fn write(who: &Lane, storage: &Lane, report: &std::path::Path, token: u64, text:
     }
     match files::write(report, files::Token::new(token), text) {
         Ok(()) => storage.mark(Tone::Done, format!("stored under token {token}")),
-        Err(error) if error.is_stale() => storage.mark(Tone::Done, format!("refused: token {token} is stale")),
+        Err(error) if error.is_stale() => storage.mark(Tone::Done, format!("protected: token {token} is stale")),
         Err(error) => return Err(error.into()),
     }
     Ok(())

@@ -14,7 +14,7 @@ use tokio::time::sleep;
 
 use crate::{Ending, Lane, Skipped, Stage, Tone};
 
-story!(Coordination, "plain-database", row(), advisory_lock(), fenced());
+story!("plain-database", row(), advisory_lock(), fenced());
 
 const TAKE: &str = "update lock set owner = 'worker', expires_at = now() + interval '1 s' \
                     where expires_at < now() returning owner";
@@ -83,7 +83,8 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     first.state(Tone::Held, "wakes up, believes in its lock");
     let refused = database.run(&format!("select tenure_fence('report', {old}); update report set body = 'late'"));
     ensure!(refused.is_err_and(|error| error.to_string().contains("is stale")), "the stale write is not refused");
-    first.sends(&database.lane, Tone::Done, "writes “late”: refused");
+    first.sends(&database.lane, Tone::Plain, "writes “late”");
+    database.lane.mark(Tone::Done, format!("protected: token {old} is stale"));
     database.ending()
 }
 
@@ -121,7 +122,8 @@ impl Database {
             .status()?;
         ensure!(made.success(), "initdb fails");
         // It ends with this process in any case: the shell then reads the end of its input.
-        let script = "\"$0\" \"$@\" & read -r _; kill -QUIT $!; wait $!";
+        // QUIT does not wait for clients, but a job of a shell ignores it until it has a handler.
+        let script = "\"$0\" \"$@\" & read -r _; kill -TERM $!; kill -QUIT $!; wait $!";
         let mut server = command("sh".as_ref());
         server.args(["-c", script]).arg(programs.join("postgres")).arg("-D").arg(&data).arg("-k").arg(&folder);
         server.args(["-c", "listen_addresses=", "-c", "fsync=off"]).stdin(Stdio::piped());
@@ -152,8 +154,8 @@ impl Database {
 
     fn write(&self, worker: &Lane, text: &str) -> Result<()> {
         self.run(&format!("update report set body = '{text}'"))?;
-        let tone = if text == "late" { Tone::Wrong } else { Tone::Done };
-        worker.sends(&self.lane, tone, format!("writes “{text}”"));
+        worker.sends(&self.lane, Tone::Plain, format!("writes “{text}”"));
+        self.lane.mark(if text == "late" { Tone::Wrong } else { Tone::Done }, "stored");
         Ok(())
     }
 

@@ -12,7 +12,7 @@ use tonic::transport::Endpoint;
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(Leases, "restored-backup", play(1, Backup::Copy), play(9, Backup::Copy), play(9, Backup::Snapshot));
+story!("restored-backup", play(1, Backup::Copy), play(9, Backup::Copy), play(9, Backup::Snapshot));
 
 #[derive(Clone, Copy, PartialEq)]
 enum Backup {
@@ -114,7 +114,10 @@ fn write(who: &Lane, storage: &Lane, report: &Path, token: u64, text: &str, is_d
     let tone = |is_right| if is_right { Tone::Done } else { Tone::Wrong };
     match files::write(report, files::Token::new(token), text) {
         Ok(()) => storage.mark(tone(is_due), format!("stored, token {token}")),
-        Err(error) if error.is_stale() => storage.mark(tone(!is_due), format!("refused: token {token} is stale")),
+        Err(error) if error.is_stale() => {
+            let verdict = if is_due { "refused" } else { "protected" };
+            storage.mark(tone(!is_due), format!("{verdict}: token {token} is stale"));
+        }
         Err(error) => return Err(error.into()),
     }
     Ok(())

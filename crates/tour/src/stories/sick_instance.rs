@@ -12,7 +12,7 @@ use tokio::time::timeout;
 
 use crate::{Ending, Stage, Tone};
 
-story!(Coordination, "sick-instance", list_in_a_file(), registry());
+story!("sick-instance", list_in_a_file(), registry());
 
 const ORDERS: usize = 30;
 const NAMES: [&str; 3] = ["server 1", "server 2", "server 3"];

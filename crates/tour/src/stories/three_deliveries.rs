@@ -8,13 +8,7 @@ use tokio::task::JoinSet;
 
 use crate::{Ending, Stage, Tone};
 
-story!(
-    ExactlyOnce,
-    "three-deliveries",
-    play(Delivers::AtMostOnce),
-    play(Delivers::AtLeastOnce),
-    play(Delivers::EffectOnce)
-);
+story!("three-deliveries", play(Delivers::AtMostOnce), play(Delivers::AtLeastOnce), play(Delivers::EffectOnce));
 
 const MESSAGES: u64 = 200;
 

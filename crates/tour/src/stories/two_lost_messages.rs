@@ -6,7 +6,7 @@ use tenure_client::{Client, Step};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(ExactlyOnce, "two-lost-messages", play(true, false), play(false, false), play(true, true));
+story!("two-lost-messages", play(true, false), play(false, false), play(true, true));
 
 async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> {
     let shop = stage.lane("shop");

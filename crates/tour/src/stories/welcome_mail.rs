@@ -8,7 +8,7 @@ use tenure_client::{Attempt, Begun, Client, OnDeath, StoredResult};
 
 use crate::{Ending, Lane, Stage, Tone};
 
-story!(ExactlyOnce, "welcome-mail", play(false), play(true));
+story!("welcome-mail", play(false), play(true));
 
 /// How soon a dead worker is noticed. One second is the minimum.
 const LEASE: Duration = Duration::from_secs(1);

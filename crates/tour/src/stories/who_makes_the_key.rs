@@ -6,7 +6,6 @@ use tenure_client::{Failure, StoredResult};
 use crate::{Ending, Stage, Tone};
 
 story!(
-    Idempotency,
     "who-makes-the-key",
     play(["request-1", "request-2", "request-3"]),
     play(["book-20", "book-20", "book-20"]),

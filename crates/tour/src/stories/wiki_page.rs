@@ -5,9 +5,9 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 use tenure_client::{Client, Code, Record};
 
-use crate::{Ending, Stage, Tone};
+use crate::{Ending, Lane, Stage, Tone};
 
-story!(Locking, "wiki-page", careless(), optimistic(), pessimistic());
+story!("wiki-page", careless(), optimistic(), pessimistic());
 
 const PAGE: &str = "wiki/home";
 const ANN: &str = " Ann was here.";
@@ -21,10 +21,10 @@ async fn careless(stage: Stage) -> Result<Ending> {
     ann.state(Tone::Held, format!("edits version {}", read_by_ann.version));
     bob.state(Tone::Held, format!("edits version {}", read_by_bob.version));
     client.put(PAGE, with(&read_by_ann, ANN)).await?;
-    ann.sends(&page, Tone::Done, "saves");
+    saved(&ann, &page, Tone::Done, "has Ann's sentence");
     ann.idle("done");
     client.put(PAGE, with(&read_by_bob, BOB)).await?;
-    bob.sends(&page, Tone::Wrong, "saves over it");
+    saved(&bob, &page, Tone::Wrong, "loses Ann's sentence");
     bob.idle("done");
     ending(client, "Ann's sentence is gone, and neither of them noticed.").await
 }
@@ -37,17 +37,17 @@ async fn optimistic(stage: Stage) -> Result<Ending> {
     ann.state(Tone::Held, format!("edits version {}", read_by_ann.version));
     bob.state(Tone::Held, format!("edits version {}", read_by_bob.version));
     client.put(PAGE, with(&read_by_ann, ANN)).expect_version(read_by_ann.version).await?;
-    ann.sends(&page, Tone::Done, "saves");
+    saved(&ann, &page, Tone::Done, "has Ann's sentence");
     ann.idle("done");
     bob.sends(&page, Tone::Plain, "saves");
-    let saved = client.put(PAGE, with(&read_by_bob, BOB)).expect_version(read_by_bob.version).await;
-    let refused = saved.err().context("an old version was saved")?;
+    let stale = client.put(PAGE, with(&read_by_bob, BOB)).expect_version(read_by_bob.version).await;
+    let refused = stale.err().context("an old version was saved")?;
     // The refusal comes with the current page.
     let now = refused.problem().and_then(|problem| problem.current.clone()).context("no page in the refusal")?;
-    page.sends(&bob, Tone::Done, format!("refused: it is at version {}", now.version));
+    page.mark(Tone::Done, format!("protected: version {} is stale", read_by_bob.version));
     bob.state(Tone::Held, format!("adds it to version {}", now.version));
     client.put(PAGE, with(&now, BOB)).expect_version(now.version).await?;
-    bob.sends(&page, Tone::Done, "saves");
+    saved(&bob, &page, Tone::Done, "has both sentences");
     bob.idle("done");
     ending(client, "Both sentences are there. Bob had to save twice.").await
 }
@@ -65,7 +65,7 @@ async fn pessimistic(stage: Stage) -> Result<Ending> {
     bob.state(Tone::Waiting, "waits for Ann");
     let ann_saves = async {
         client.put(PAGE, with(&read_by_ann, ANN)).require_lock(&lock).await?;
-        ann.sends(&page, Tone::Done, "saves");
+        saved(&ann, &page, Tone::Done, "has Ann's sentence");
         ann.idle("done, frees the lock");
         lock.release().await
     };
@@ -73,9 +73,14 @@ async fn pessimistic(stage: Stage) -> Result<Ending> {
     let (lock, ()) = tokio::try_join!(bob_waits, ann_saves)?;
     bob.state(Tone::Held, "has the lock, edits");
     client.put(PAGE, with(&read(client).await?, BOB)).require_lock(&lock).await?;
-    bob.sends(&page, Tone::Done, "saves");
+    saved(&bob, &page, Tone::Done, "has both sentences");
     bob.idle("done");
     ending(client, "Both sentences are there. Bob had to wait.").await
+}
+
+fn saved(who: &Lane, page: &Lane, tone: Tone, effect: &str) {
+    who.sends(page, Tone::Plain, "saves");
+    page.mark(tone, effect);
 }
 
 async fn read(client: &Client) -> Result<Record> {

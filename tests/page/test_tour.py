@@ -1,0 +1,97 @@
+"""The tour in a browser: below the page of a member, and from `tenure tour --serve`."""
+
+import contextlib
+import pathlib
+import subprocess
+
+from playwright.sync_api import expect
+
+from members import ENVIRONMENT, TENURE
+from proxy import below
+from test_views import found_by_axe
+
+CHAPTERS = pathlib.Path(__file__).parents[2] / "docs/tour"
+STORY = "Two people edit one page"
+# The words of the pictures on a page that touch an arrow or other words, or leave their picture.
+COVERED = """() => [...document.querySelectorAll("svg")].flatMap(picture => {
+  const all = [...picture.querySelectorAll("text, path:not(.halo)")].map(part => [part, part.getBBox()]);
+  const touch = (a, b) => a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height;
+  const isCovered = ([part, box]) =>
+    box.x + box.width > picture.viewBox.baseVal.width || all.some(([other, its]) => other !== part && touch(box, its));
+  return all.filter(([part]) => part.tagName === "text").filter(isCovered).map(([part]) => part.textContent);
+})"""
+
+
+@contextlib.contextmanager
+def served():
+    with subprocess.Popen([TENURE, "tour", "--serve"], stdout=subprocess.PIPE, text=True, env=ENVIRONMENT) as tour:
+        try:
+            yield tour.stdout.readline().split()[-1]
+        finally:
+            tour.terminate()
+
+
+def is_sound(page):
+    return found_by_axe(page) == [] and page.evaluate("document.documentElement.scrollWidth <= innerWidth")
+
+
+def runs_a_story(page, url, shot, name):
+    requests = []
+    page.on("request", lambda request: requests.append(request))
+    page.goto(url)
+    expect(page.locator("h2").first).to_have_text("Never charge twice")
+    assert is_sound(page), found_by_axe(page)
+    shot(page, f"tour-{name}", full_page=True)
+    page.get_by_role("link", name=STORY).click()
+    expect(page.locator("#rule")).to_contain_text("tenure --endpoints 127.0.0.1:2379 put wiki/home")
+    expect(page.locator(".act .state.wrong")).to_have_text("Ann's sentence is gone, and neither of them noticed.")
+    expect(page.locator("figure").nth(1)).to_contain_text("✓ protected: version 1 is stale")
+    assert is_sound(page), found_by_axe(page)
+    shot(page, f"tour-story-{name}", full_page=True)
+    assert [request.url for request in requests if not request.url.startswith(url)] == []
+    assert [request.url for request in requests if request.method != "GET"] == [f"{url}wiki-page"]
+
+
+def test_a_member_runs_a_story_behind_a_proxy(member, front, browser, shot):
+    url = f"http://127.0.0.1:{front(below(member)).port}/ops/tenure/tour/"
+    runs_a_story(browser.context(viewport={"width": 1440, "height": 900}).new_page(), url, shot, "wide")
+
+
+def test_the_tour_runs_a_story_on_a_dark_phone(browser, shot):
+    page = browser.context(viewport={"width": 390, "height": 844}, color_scheme="dark").new_page()
+    with served() as url:
+        runs_a_story(page, url, shot, "phone")
+
+
+def test_an_address_starts_nothing_and_the_lanes_grow_step_by_step(member, browser):
+    page = browser.context(reduced_motion="no-preference").new_page()
+    # The time between two steps never passes, unless the test lets it.
+    page.add_init_script("window.pauses = []; window.setTimeout = next => pauses.push(next)")
+    page.goto(f"{member.url}tour#wiki-page")
+    expect(page.locator("h1")).to_have_text(STORY)
+    page.get_by_role("button", name="Run the story").click()
+    for steps in (1, 2):
+        expect(page.locator("[data-step]")).to_have_count(steps)
+        page.evaluate("pauses.pop()()")
+    expect(page.locator("[data-step]")).to_have_count(3)
+    expect(page.locator("#rule")).to_have_count(0)
+    page.get_by_role("button", name="Skip to the end").click()
+    page.evaluate("pauses.pop()()")
+    expect(page.locator("#rule")).to_be_visible()
+
+
+def test_a_stranger_gets_the_rule_and_the_command_for_the_tour(member, front, browser):
+    browser.expects("403")
+    proxy = front(below(member, more="proxy_set_header X-Forwarded-For 10.0.0.9;"))
+    page = browser.context().new_page()
+    page.goto(f"http://127.0.0.1:{proxy.port}/ops/tenure/tour/")
+    page.get_by_role("link", name=STORY).click()
+    expect(page.locator(".refusal code")).to_have_text("tenure tour --serve")
+    expect(page.locator("#rule")).to_contain_text("Save only over the version that you have read.")
+
+
+def test_nothing_covers_a_word_in_any_picture(browser):
+    page = browser.context().new_page()
+    page.set_content("".join(file.read_text() for file in CHAPTERS.glob("*.svg")))
+    assert page.locator("svg").count() > 50
+    assert page.evaluate(COVERED) == []
