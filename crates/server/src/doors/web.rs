@@ -31,6 +31,8 @@ struct Site {
     /// A digest of all files.
     build: String,
     index: String,
+    /// In the order of `FILES`.
+    texts: Vec<Bytes>,
     policy: HeaderValue,
 }
 
@@ -50,8 +52,21 @@ fn site() -> &'static Site {
              worker-src 'self'; base-uri 'none'; form-action 'none'; frame-ancestors 'none'"
         );
         let policy = HeaderValue::try_from(policy).unwrap_or(HeaderValue::from_static("default-src 'none'"));
-        Site { build, index, policy }
+        let texts = FILES.iter().map(|(_, text)| without_comments(text).into()).collect();
+        Site { build, index, texts, policy }
     })
+}
+
+/// Drops comments and indentation, which are a quarter of the page. It works line by line, so a
+/// string must not span lines, and comments beside code stay.
+fn without_comments(text: &str) -> String {
+    let mut is_in_block = false;
+    let is_code = |line: &&str| {
+        let is_comment = is_in_block || line.starts_with("/*");
+        is_in_block = is_comment && !line.contains("*/");
+        !(is_comment || line.is_empty() || line.starts_with("//"))
+    };
+    text.lines().map(str::trim_start).filter(is_code).flat_map(|line| [line, "\n"]).collect()
 }
 
 /// Serves a file under `/ui/`, or the page itself at `/`.
@@ -61,8 +76,8 @@ pub(crate) fn serve(path: &str) -> Response<Body> {
         return answer("text/html; charset=utf-8", site.index.as_bytes().to_vec(), "no-cache");
     };
     let file = path.strip_prefix(site.build.as_str()).and_then(|rest| rest.strip_prefix('/'));
-    match FILES.iter().find(|(name, _)| Some(*name) == file) {
-        Some((name, text)) => answer(kind_of(name), Bytes::from_static(text.as_bytes()), "max-age=31536000, immutable"),
+    match FILES.iter().zip(&site.texts).find(|((name, _), _)| Some(*name) == file) {
+        Some(((name, _), text)) => answer(kind_of(name), text.clone(), "max-age=31536000, immutable"),
         None => plain(StatusCode::NOT_FOUND, "this member has another build of the page: reload it\n"),
     }
 }
@@ -101,9 +116,30 @@ mod tests {
     }
 
     #[test]
+    fn the_page_is_below_64_kb_when_it_is_compressed() {
+        let mut all = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::best());
+        let texts = site().texts.iter().map(|text| &text[..]).chain([site().index.as_bytes()]);
+        texts.for_each(|text| std::io::Write::write_all(&mut all, text).unwrap());
+        let bytes = all.finish().unwrap().len();
+        assert!(bytes < 64_000, "{bytes} bytes");
+    }
+
+    #[test]
+    fn dropping_comments_drops_no_code() {
+        assert_eq!(without_comments("// a\n/**\n * b\n */\n  c();\n\n/* d */\n* { e }"), "c();\n* { e }\n");
+        for line in FILES.iter().flat_map(|(_, text)| text.lines()).map(str::trim) {
+            let is_comment = ["//", "/*", "*"].iter().any(|start| line.starts_with(start));
+            assert!(!is_comment || line.split_once("*/").is_none_or(|(_, rest)| rest.is_empty()), "{line}");
+            let quotes = line.matches('`').count() - line.matches("\\`").count();
+            assert!(is_comment || quotes.is_multiple_of(2), "a string spans lines: {line}");
+        }
+    }
+
+    #[test]
     fn every_module_that_is_imported_is_there() {
         for (file, text) in FILES.iter().chain([&("index.html", INDEX)]) {
-            for wanted in text.split(['"', '\'']).filter_map(|word| word.strip_prefix("./")) {
+            let paths = text.split(['"', '\'']).filter_map(|word| word.strip_prefix("./"));
+            for wanted in paths.filter(|path| *path != "tour/") {
                 let name = wanted.strip_prefix("ui/BUILD/").unwrap_or(wanted);
                 assert!(FILES.iter().any(|(known, _)| *known == name), "{file} wants {name}");
             }
