@@ -1,10 +1,27 @@
 // Data: keys and settings with their earlier versions, counters, sequences, pools and nodes.
 
-import { ago, copied, count, exactly, facts, folded, h, left, link, since, size, spelled, state, table } from "./dom.js";
+import {
+  ago,
+  copied,
+  count,
+  exactly,
+  facts,
+  folded,
+  h,
+  left,
+  link,
+  now,
+  several,
+  since,
+  size,
+  spelled,
+  state,
+  table,
+} from "./dom.js";
 import { diff } from "./diff.js";
-import { filter, listed, pages, to, top } from "./lists.js";
-import { ask, button, calling, command, shell } from "./question.js";
-import { cluster, get, list } from "./server.js";
+import { counted, filter, listed, sorted, tab, to, top } from "./lists.js";
+import { ask, bulk, button, calling, command, exporter, shell } from "./question.js";
+import { all, cluster, get, list } from "./server.js";
 import { secret } from "./work.js";
 
 export const title = "Data";
@@ -13,16 +30,18 @@ const LIMIT = 1_000;
 const VERSIONS = 10;
 const BELOW = 20;
 
+const byPrefix =
+  things =>
+  ({ prefix, after }) =>
+    all(things, { prefix, after });
+
 const PARTS = {
-  keys: [
-    "Keys",
-    ({ prefix, after }) => list("kv", { key: prefix, prefix: true, keys_only: true, limit: LIMIT, resume: after }),
-  ],
-  settings: ["Settings", ({ prefix, after }) => list("configs", { prefix, after, limit: LIMIT })],
-  counters: ["Counters", ({ prefix, after }) => list("counters", { prefix, after, limit: LIMIT })],
-  sequences: ["Sequences", ({ prefix, after }) => list("sequences", { prefix, after, limit: LIMIT })],
-  pools: ["Pools", ({ prefix, after }) => list("pools", { prefix, after, limit: LIMIT })],
-  nodes: ["Nodes", ({ path, after }) => list("nodes", { path, after, limit: LIMIT })],
+  keys: ["Keys", ({ prefix, after }) => all("kv", { key: prefix, prefix: true, keys_only: true, after }, "records")],
+  settings: ["Settings", byPrefix("configs")],
+  counters: ["Counters", byPrefix("counters")],
+  sequences: ["Sequences", byPrefix("sequences")],
+  pools: ["Pools", byPrefix("pools")],
+  nodes: ["Nodes", ({ path, after }) => all("nodes", { path, after })],
 };
 
 export async function load(where) {
@@ -32,14 +51,11 @@ export async function load(where) {
 
 export function draw({ part, reply }, where) {
   const parts = Object.entries(PARTS).filter(([name]) => name !== "nodes" || cluster.status?.zookeeper);
-  const links = parts.map(([name, [title]]) =>
-    h("a", { href: `#data?part=${name}`, "aria-current": name === part ? "true" : null }, title),
-  );
+  const links = parts.map(([name, [title]]) => tab(`#data?part=${name}`, name === part, title));
   return [
     top(title, part === "nodes" ? filter(where, "Children of", "path") : filter(where, "Names that begin with")),
     h("p", { class: "tabs" }, links),
     TABLES[part](reply, where),
-    pages(where, reply.next),
   ];
 }
 
@@ -51,85 +67,110 @@ const endsWith = ({ session }) => session !== "0" && link("session", session, `s
 
 const children = (path, text) => h("a", { href: to({ place: "data", part: "nodes" }, { path }) }, text);
 
+function keyActions(records) {
+  const these = several(records.length, "key");
+  const named = ({ key, key_bytes }) => ({ key, key_bytes });
+  return [
+    exporter(these, records, "kv:get", named, "its value"),
+    bulk(`Delete ${these}`, records, {
+      title: `Delete ${these}?`,
+      go: "Delete",
+      harmful: true,
+      says: "This cannot be undone. Keys that were created or changed meanwhile are not deleted.",
+      fields: { number: { label: `Type ${records.length} to confirm`, pattern: records.length } },
+      call: "kv:delete",
+      message: (_, record) => ({ ...named(record), expect: { mod_revision: record.mod_revision } }),
+      past: "deleted",
+    }),
+  ];
+}
+
 const TABLES = {
-  keys: ({ records }, where) =>
+  keys: (found, where) =>
     listed("keys", where, {
       id: "keys",
       label: "Keys",
-      rows: records,
+      ...found,
+      states: record => [record.session === "0" ? ["plain", "permanent"] : ["held", "temporary"]],
+      order: "Key",
+      actions: keyActions,
       key: record => record.key ?? `\0${record.key_bytes}`,
       columns: [
         ["Key", keyLink],
-        ["Size", record => size(record.size)],
-        ["Version", record => count(record.version)],
+        ["Size", record => size(record.size), null, "size"],
+        counted("Version", "version"),
+        counted("Last revision", "mod_revision", "less"),
         ["Ends with", endsWith, "less"],
       ],
       empty: [h("p", {}, "No key yet. Try:"), shell(command("put", [], ["greeting", "hello"]))],
     }),
-  settings: ({ configs }, where) =>
+  settings: (found, where) =>
     listed("configs", where, {
       id: "settings",
       label: "Settings",
-      rows: configs,
+      ...found,
+      age: config => now() - config.time_ms,
       key: config => config.key,
       columns: [
         ["Key", config => link("config", config.key)],
-        ["Version", config => count(config.version)],
-        ["Changed", config => config.time_ms !== "0" && exactly(config.time_ms)],
+        counted("Version", "version"),
+        ["Changed", config => config.time_ms !== "0" && ago(now() - config.time_ms), null, "time_ms"],
         ["By", config => config.author],
         ["Comment", config => config.comment],
       ],
       empty: [h("p", {}, "No settings yet. Try:"), shell(command("config put", [], ["shop/prices", '{"coffee": 3}']))],
     }),
-  counters: ({ counters }, where) =>
+  counters: (found, where) =>
     listed("counters", where, {
       id: "counters",
       label: "Counters",
-      rows: counters,
+      ...found,
       key: counter => counter.name,
-      columns: [
-        ["Counter", counter => link("counter", counter.name)],
-        ["Value", counter => count(counter.value)],
-      ],
+      columns: [["Counter", counter => link("counter", counter.name)], counted("Value", "value")],
       empty: [h("p", {}, "No counter yet. Try:"), shell(command("counter add", [], ["visits"]))],
     }),
-  sequences: ({ sequences }, where) =>
+  sequences: (found, where) =>
     listed("counters", where, {
       id: "sequences",
       label: "Sequences",
-      rows: sequences,
+      ...found,
       key: sequence => sequence.name,
-      columns: [
-        ["Sequence", sequence => link("sequence", sequence.name)],
-        ["Next number", sequence => count(sequence.next)],
-      ],
+      columns: [["Sequence", sequence => link("sequence", sequence.name)], counted("Next number", "next")],
       empty: [h("p", {}, "No sequence yet. Try:"), shell(command("counter next", [], ["invoices"]))],
     }),
-  pools: ({ pools }, where) =>
+  pools: (found, where) =>
     listed("pools", where, {
       id: "pools",
       label: "Pools",
-      rows: pools,
+      ...found,
+      waiters: "waiter_count",
+      states: pool => [
+        Number(pool.waiter_count)
+          ? ["waiting", "waited for"]
+          : Number(pool.available)
+            ? ["done", "available"]
+            : ["over", "used up"],
+      ],
       key: pool => pool.name,
       columns: [
         ["Pool", pool => link("pool", pool.name)],
-        ["Available", pool => count(pool.available)],
-        ["Held", pool => count(pool.held)],
-        ["Sold", pool => count(pool.confirmed)],
-        ["Waiting", pool => (Number(pool.waiter_count) ? state("waiting", count(pool.waiter_count)) : "")],
+        counted("Available", "available"),
+        counted("Held", "held"),
+        counted("Sold", "confirmed"),
+        counted("Waiting", "waiter_count"),
       ],
       empty: [h("p", {}, "No pool yet. Try:"), shell(command("reserve create", [], ["concert", "100"]))],
     }),
-  nodes: ({ nodes }, where) => [
+  nodes: (found, where) => [
     where.path ? h("p", { class: "tabs" }, children(where.path.replace(/\/?[^/]*$/, ""), "Up")) : null,
     listed("nodes", where, {
       id: "nodes",
       label: "Nodes",
-      rows: nodes,
+      ...found,
       key: node => node.path,
       columns: [
         ["Node", node => (node.protected ? spelled(node.path) : link("node", node.path))],
-        ["Children", node => node.children > 0 && children(node.path, count(node.children))],
+        ["Children", node => node.children > 0 && children(node.path, count(node.children)), null, "children"],
         ["Size", node => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
         ["Ends with", endsWith, "less"],
       ],
@@ -520,7 +561,7 @@ const sequence = {
 const pool = {
   title: "Pool",
   load: ({ name }) => get("pools", { name, limit: LIMIT }),
-  draw({ pool, holds, waiters }) {
+  draw({ pool, holds, waiters }, where) {
     const { name } = pool;
     return [
       h(
@@ -540,16 +581,18 @@ const pool = {
         }),
       ),
       h("h3", {}, "Holds"),
-      table({
+      sorted(where, {
+        age: "age_ms",
+        states: hold => [[{ HELD: "held", CONFIRMED: "done" }[hold.state] ?? "over", hold.state.toLowerCase()]],
+        more: holds.length === LIMIT,
         id: "holds",
         label: "Holds",
         rows: holds,
         key: hold => hold.id,
         columns: [
           ["By", hold => hold.owner_id || `hold ${hold.id}`],
-          ["Units", hold => count(hold.quantity)],
-          ["State", hold => state({ HELD: "held", CONFIRMED: "done" }[hold.state] ?? "over", hold.state.toLowerCase())],
-          ["For", hold => since(hold.age_ms)],
+          counted("Units", "quantity"),
+          ["For", hold => since(hold.age_ms), null, "age_ms"],
           ["Lease", hold => hold.state === "HELD" && left(hold.left_ms)],
           [
             "Action",

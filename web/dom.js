@@ -36,6 +36,8 @@ export function patch(old, next) {
   }
   // A clock for the same moment updates itself.
   if (old.clock && next.clock?.how === old.clock.how && Math.abs(next.clock.at - old.clock.at) < 1_000) return;
+  for (const name of Object.keys(old.own ?? {})) if (!(name in next.own)) old[name] = null;
+  Object.assign(old, (old.own = next.own ?? {}));
   // Text that people type and parts that they open stay until the view removes them or has a new
   // value.
   if (old.hasAttribute("data-keep") && next.hasAttribute("data-keep")) {
@@ -49,8 +51,6 @@ export function patch(old, next) {
     if (name === "style") old.style.cssText = value;
     else old.setAttribute(name, value);
   }
-  for (const name of Object.keys(old.own ?? {})) if (!(name in next.own)) old[name] = null;
-  Object.assign(old, (old.own = next.own ?? {}));
   patchChildren(old, next);
 }
 
@@ -149,6 +149,9 @@ export function showExact() {
 export const ago = ms => clock(now() - Number(ms), "ago");
 export const since = ms => clock(now() - Number(ms), "for");
 export const left = ms => clock(now() + Number(ms), "left");
+const TIME_OF_DAY = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
+/** A past moment, in milliseconds since 1970: its time of day, and how long ago it was. */
+export const when = unixMs => [`${TIME_OF_DAY.format(Number(unixMs))} `, h("small", {}, clock(Number(unixMs), "ago"))];
 /** How long until a moment, in milliseconds since 1970. */
 export const moment = unixMs => clock(Number(unixMs), "in");
 
@@ -260,8 +263,8 @@ export function link(kind, name, text = name, more = {}) {
   );
 }
 
-/** Fields of the address for the details; the others are for the list. */
-export const OF_THING = ["kind", "name", "tab", "jobs", "reason"];
+/** Whether a field of the address is for the details; the others are for the list. */
+export const isOfThing = field => /^(kind|name|at|tab|reason|jobs|holds)\b/.test(field);
 
 /**
  * The address of a thing beside the current list, or of the list alone. Names are in the fragment,
@@ -269,7 +272,7 @@ export const OF_THING = ["kind", "name", "tab", "jobs", "reason"];
  */
 export function address(kind, name) {
   const fields = new URLSearchParams(location.hash.split("?")[1] ?? "");
-  OF_THING.forEach(field => fields.delete(field));
+  [...fields.keys()].filter(isOfThing).forEach(field => fields.delete(field));
   if (kind) {
     fields.set("kind", kind);
     fields.set("name", name);
@@ -313,8 +316,9 @@ addEventListener("changed", () => {
  * A table whose rows do not move while the pointer is over it or the focus is in it: a button above
  * it shows new rows. `columns` are pairs of a heading and a function of a row; a third item `less`
  * hides the column on small screens. `key` identifies a row. `empty` is shown if there are no rows.
+ * `heading` can draw the heading of a column.
  */
-export function table({ id, columns, rows, key, empty, label }) {
+export function table({ id, columns, rows, key, empty, label, heading = () => null }) {
   const byKey = new Map(rows.map(row => [key(row), row]));
   const shown = document.getElementById(id);
   const before = drawn.get(id);
@@ -350,14 +354,14 @@ export function table({ id, columns, rows, key, empty, label }) {
     fresh ? h("button", { type: "button", class: "fresh", onclick: flush }, `${fresh} new`) : null,
     h(
       "table",
-      { id, "aria-label": label },
+      { id, "aria-label": label, style: { "--columns": columns.length } },
       h(
         "thead",
         {},
         h(
           "tr",
           {},
-          columns.map(([name, , rank]) => h("th", { scope: "col", class: rank }, name)),
+          columns.map(column => heading(column) || h("th", { scope: "col", class: column[2] }, column[0])),
         ),
       ),
       h("tbody", {}, order.map(line)),

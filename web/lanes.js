@@ -60,25 +60,38 @@ export function lanes(rows, label) {
 /** The member reports every five seconds. After a longer pause the line has a gap. */
 const GAP = 12_000;
 
+const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
+
 /**
- * A line chart with its newest value in words. `value` takes a number from a figure, which also has
- * its time, `at`.
+ * A line chart with its newest value in words. `value` takes a number or null from a figure, which
+ * also has its time, `at`.
  */
-export function chart(title, figures, value, words) {
+export function chart(title, all, value, words) {
   const end = now();
-  const begin = Math.min(figures[0]?.at ?? end, end - 60_000);
+  const begin = Math.min(all[0]?.at ?? end, end - 60_000);
+  const x = at => ((100 * (at - begin)) / (end - begin)).toFixed(2);
+  const figures = all.filter(one => value(one) !== null);
   const highest = Math.max(...figures.map(value), 1e-9);
   const parts = [];
   figures.forEach((one, place) => {
-    if (!place || one.at - figures[place - 1].at > GAP) parts.push([]);
-    const x = (100 * (one.at - begin)) / (end - begin);
-    parts.at(-1).push([x.toFixed(2), (31 - (28 * value(one)) / highest).toFixed(1)]);
+    const point = [x(one.at), (31 - (28 * value(one)) / highest).toFixed(1)];
+    // The first point is there twice, so that a single one is drawn as a dot.
+    if (!place || one.at - figures[place - 1].at > GAP) parts.push([point]);
+    parts.at(-1).push(point);
   });
-  const newest = words(figures.length ? value(figures.at(-1)) : 0);
+  const newest = end - figures.at(-1)?.at < GAP ? words(value(figures.at(-1))) : "no data";
+  const step = STEPS.find(step => (end - begin) / step <= LINES_MAX) ?? end - begin;
+  const ticks = [];
+  for (let at = Math.ceil(begin / step) * step; at < end; at += step) ticks.push(at);
   return h(
     "figure",
     { class: "chart" },
-    h("figcaption", {}, h("span", {}, title), h("strong", {}, newest)),
+    h(
+      "figcaption",
+      {},
+      h("span", {}, title, figures.length ? h("small", {}, `peak ${words(highest)}`) : null),
+      h("strong", {}, newest),
+    ),
     h(
       "svg",
       {
@@ -87,11 +100,19 @@ export function chart(title, figures, value, words) {
         role: "img",
         "aria-label": `${title}: now ${newest}, at most ${words(highest)}`,
       },
+      ticks.map(at => h("path", { xmlns: true, d: `M${x(at)} 0V32` })),
       parts.map(points => [
         h("polygon", { xmlns: true, points: `${points[0][0]},32 ${points.join(" ")} ${points.at(-1)[0]},32` }),
-        h("polyline", { xmlns: true, points: points.join(" "), "vector-effect": "non-scaling-stroke" }),
+        h("polyline", { xmlns: true, points: points.join(" ") }),
       ]),
     ),
-    h("p", {}, h("span", {}, `${span(end - begin)} ago`), "now"),
+    h(
+      "p",
+      {},
+      // Labels near the edges would be cut off.
+      ticks
+        .filter(at => x(at) > 9 && x(at) < 91)
+        .map(at => h("span", { style: { left: `${x(at)}%` } }, TIME.format(at).slice(0, step < 60_000 ? 8 : 5))),
+    ),
   );
 }

@@ -1,13 +1,14 @@
-// Parts of long lists: filters, pages, and notes about names that the user may not see.
+// Parts of long lists: order, filters, pages, and notes about names that the user may not see.
 
-import { h, left, spelled, table } from "./dom.js";
+import { count, h, left, spelled, state, table } from "./dom.js";
 import { ASK, grant } from "./question.js";
 import { KINDS, names, seen, sees } from "./rights.js";
-import { cluster } from "./server.js";
 
 /** The address of the same view with some fields changed. */
 export const to = (where, changes) => {
-  const { place, ...fields } = { ...where, ...changes };
+  // A position in a list is only valid for its order and filters.
+  const kept = Object.entries(where).filter(([field]) => !field.endsWith(".from"));
+  const { place, ...fields } = { ...Object.fromEntries(kept), ...changes };
   const query = new URLSearchParams(Object.entries(fields).filter(([, value]) => value));
   return `#${place}${query.size ? `?${query}` : ""}`;
 };
@@ -57,14 +58,7 @@ export function choice(where, label, field, choices) {
   );
 }
 
-export function pages(where, next, field = "after") {
-  const first = where[field] ? h("a", { href: to(where, { [field]: "" }) }, "First page") : null;
-  const more = next && next !== "0" ? h("a", { href: to(where, { [field]: next }) }, "Next page") : null;
-  return first || more ? h("p", { class: "pages", key: `pages-${field}` }, first, " ", more) : null;
-}
-
-export const onlyFirst = next =>
-  next ? h("p", { class: "quiet" }, "Only the first ones are shown. Use the filter to find others.") : null;
+export const tab = (href, isCurrent, ...text) => h("a", { href, "aria-current": isCurrent && "true" }, text);
 
 /**
  * Links to the jobs in each state. They drop the filter and the page, which belong to one state.
@@ -74,11 +68,7 @@ export const tabs = (where, names, current) =>
     "p",
     { class: "tabs" },
     names.map(([name, text]) =>
-      h(
-        "a",
-        { href: to(where, { tab: name, jobs: "", reason: "" }), "aria-current": name === current ? "true" : null },
-        text,
-      ),
+      tab(to(where, { tab: name, jobs: "", reason: "", "jobs.age": "" }), name === current, text),
     ),
   );
 
@@ -104,37 +94,144 @@ export function hidden(kind, prefix = "") {
   );
 }
 
-/** For an empty page that is not the first one. */
-export const EMPTY_PAGE = "This page is empty now.";
+/** A sortable column for a numeric field. Zeros are faint, so that other numbers stand out. */
+export const counted = (name, field, rank) => [
+  name,
+  row => (Number(row[field]) ? count(row[field]) : h("small", {}, "0")),
+  rank,
+  field,
+];
+
+const SHOWN = 200;
+/** States in the order in which they need attention. */
+const TONES = ["wrong", "waiting", "held", "done", "plain", "over"];
+/** Filters by number: the least value, or with a minus the limit. Ages are in seconds. */
+const AGES = {
+  "": "any",
+  "-60": "under 1 min",
+  "-3600": "under 1 h",
+  "+60": "over 1 min",
+  "+600": "over 10 min",
+  "+3600": "over 1 h",
+  "+86400": "over 1 d",
+};
+const WAITERS = { "": "any", "-1": "none", "+1": "1 or more", "+10": "10 or more" };
+const isWithin = (limit, value) => !limit || (limit < 0 ? value < -limit : value >= limit);
 
 /**
- * The table of a list. If it has no rows, it says whether the list is empty, or whether the
- * permissions, the filter or the page are the reason.
+ * A table that can be sorted and filtered. It takes the options of `table`, with `rows` and `more`
+ * from `all`. The user's choices are in the address, as `<id>.sort` and so on.
+ *
+ * - A fourth item makes a column sortable: a function of the row, or the name of a numeric field.
+ *   The first column has the member's order.
+ * - `states` returns the pairs of tone and word for a row. They add a column and a filter.
+ * - `age` (in milliseconds) and `waiters` add filters, and are given like a fourth item.
+ * - `order` is the first sort order. By default, the states that need attention come first.
+ * - `matches` is a further filter.
+ * - `actions` draws buttons for the rows that match.
+ * - `page` is the field of the address that continues after a list that was cut.
  */
-export function listed(kind, { prefix, after }, options) {
+export function sorted(where, { rows, more, states, age, waiters, matches, actions, page, ...options }) {
+  const { id, columns, empty } = options;
+  const chosen = name => where[`${id}.${name}`] ?? "";
+  const choose = (name, value) => to(where, { [`${id}.${name}`]: value });
+  const value = (of, row) => (of.call ? of(row) : Number(row[of]));
+  const statesOf = row => states?.(row).filter(Boolean) ?? [];
+  const rank = ([tone]) => TONES.indexOf(tone);
+  const drawStates = row => statesOf(row).map(pair => [state(...pair), " "]);
+  if (states) columns.splice(1, 0, ["State", drawStates, null, row => -Math.min(...statesOf(row).map(rank))]);
+
+  const within = rows.filter(
+    row =>
+      (!matches || matches(row)) &&
+      (!age || isWithin(1_000 * chosen("age"), value(age, row))) &&
+      (!waiters || isWithin(Number(chosen("waiters")), value(waiters, row))),
+  );
+  const word = chosen("state");
+  const found = within.filter(row => !word || statesOf(row).some(pair => pair[1] === word));
+  const counts = new Map();
+  for (const [tone, word] of within.flatMap(statesOf)) counts.set(word, [tone, (counts.get(word)?.[1] ?? 0) + 1]);
+  if (word && !counts.has(word)) counts.set(word, ["plain", 0]);
+
+  const order = chosen("sort") || (options.order ?? (states ? "-State" : ""));
+  const sign = order[0] === "-" ? -1 : 1;
+  const by = columns.find(([name]) => name === order.replace(/^-/, "")) ?? columns[0];
+  const ordered = found
+    .map((row, at) => [by[3] ? value(by[3], row) : at, row])
+    .sort(([a], [b]) => sign * ((a > b) - (a < b)))
+    .map(([, row]) => row);
+  const heading = column => {
+    const [name, , rank, of] = column;
+    const isFirst = column === columns[0];
+    // Names begin with A, and numbers with the largest.
+    const next = (column === by ? sign > 0 : !isFirst) ? `-${name}` : name;
+    const direction = column === by && (sign > 0 ? "ascending" : "descending");
+    const button = h("button", { type: "button", onclick: () => (location.hash = choose("sort", next)) }, name);
+    return (of || isFirst) && h("th", { scope: "col", class: rank, "aria-sort": direction }, button);
+  };
+
+  const from = chosen("from") > 0 && chosen("from") < found.length ? Number(chosen("from")) : 0;
+  const end = Math.min(from + SHOWN, found.length);
+  const onclick = () => document.getElementById(id).scrollIntoView();
+  const turn = (text, at) => h("a", { key: text, href: choose("from", at), onclick }, text);
+  return [
+    rows.length
+      ? h(
+          "div",
+          { key: `${id} tools`, class: "tools" },
+          states &&
+            h(
+              "p",
+              { class: "tabs" },
+              tab(choose("state", ""), !word, `all ${count(within.length)}`),
+              [...counts]
+                .sort(([, a], [, b]) => rank(a) - rank(b))
+                .map(([one, [tone, number]]) =>
+                  tab(choose("state", one), one === word, state(tone, `${one} ${count(number)}`)),
+                ),
+            ),
+          age && choice(where, "Age", `${id}.age`, AGES),
+          waiters && choice(where, "Waiting", `${id}.waiters`, WAITERS),
+          found.length && actions ? h("div", { key: "actions", class: "buttons" }, actions(ordered)) : null,
+        )
+      : null,
+    more || where[page]
+      ? h(
+          "p",
+          { key: `${id} cut`, class: "pages cut" },
+          `The list is too long to read at once. Order, filters and buttons only cover these ${count(rows.length)}.`,
+          where[page] && h("a", { href: to(where, { [page]: "" }) }, "First part"),
+          page && more ? h("a", { href: to(where, { [page]: more }) }, "Next part") : null,
+        )
+      : null,
+    table({
+      ...options,
+      heading,
+      rows: ordered.slice(from, end),
+      empty: rows.length ? "Nothing matches the filters." : more || where[page] ? "This part is empty." : empty,
+    }),
+    found.length > SHOWN
+      ? h(
+          "p",
+          { key: `${id} pages`, class: "pages" },
+          `${count(from + 1)} to ${count(end)} of ${count(found.length)}`,
+          from > 0 && turn("Previous page", Math.max(0, from - SHOWN)),
+          end < found.length && turn("Next page", end),
+        )
+      : null,
+  ];
+}
+
+/**
+ * A sorted list of named things. If it has no rows, it says whether the list is empty, or whether
+ * the permissions or the prefix are the reason.
+ */
+export function listed(kind, where, { prefix = where.prefix, page = "after", ...options }) {
   // Permissions for idempotency records are by scope, and the filter is by key.
   const rest = hidden(kind, kind === "idempotency" ? "" : prefix);
-  const none = after
-    ? EMPTY_PAGE
-    : prefix
-      ? ["No name begins with ", h("code", {}, spelled(prefix)), "."]
-      : options.empty;
-  return [table({ ...options, empty: rest ?? none }), options.rows.length ? rest : null];
+  const none = prefix ? ["No name begins with ", h("code", {}, spelled(prefix)), "."] : options.empty;
+  return [sorted(where, { ...options, page, empty: rest ?? none }), options.rows.length ? rest : null];
 }
 
-/**
- * The leader, if it is another member. Only the leader knows when sessions expire; others report 0.
- */
-function otherLeader() {
-  const leader = cluster.status?.members.find(member => member.leader);
-  return leader?.id === cluster.status?.member_id ? null : leader;
-}
-
-export function lease(ms) {
-  // A session of Consul's clients may have no TTL.
-  if (Number(ms) > 0) return ms > 1e15 ? "no limit" : left(ms);
-  const leader = otherLeader();
-  return leader ? h("small", {}, `known only to the leader, ${leader.name}`) : null;
-}
-
-export const leases = (ms, rank) => (otherLeader() ? [] : [["Lease", row => lease(ms(row)), rank]]);
+/** Without a leader, the time is not known: 0. A session of Consul's clients may have no TTL. */
+export const lease = ms => Number(ms) > 0 && (ms > 1e15 ? "no limit" : left(ms));

@@ -1,13 +1,14 @@
 // Locks: who holds each one, what the holder publishes, and who waits for whom.
 
 import {
-  ago,
   copied,
   count,
+  exactly,
   facts,
   h,
   left,
   link,
+  now,
   several,
   since,
   size,
@@ -15,11 +16,12 @@ import {
   table,
   valueSize,
   verb,
+  when,
 } from "./dom.js";
 import { lanes } from "./lanes.js";
 import { REASON, button, command, drawReply, shell } from "./question.js";
-import { all, get, list, together } from "./server.js";
-import { filter, lease, leases, listed, pages, top } from "./lists.js";
+import { all, get, together } from "./server.js";
+import { counted, filter, lease, listed, to, top } from "./lists.js";
 import { secret } from "./work.js";
 
 export const title = "Locks";
@@ -29,8 +31,8 @@ const GRAPH_MAX = 40;
 
 export async function load({ prefix = "", after = "" }) {
   const { locks, waited } = await together({
-    locks: list("locks", { prefix, after, limit: 1_000 }),
-    // From all pages, not only the current one.
+    locks: all("locks", { prefix, after }),
+    // Even from beyond the end of a list that was cut.
     waited: all("locks", { prefix, waited: true }),
   });
   const longest = (waited.rows ?? []).sort((a, b) => b.waited_ms - a.waited_ms).slice(0, GRAPH_MAX);
@@ -41,28 +43,26 @@ export async function load({ prefix = "", after = "" }) {
   return { locks, waits: details.filter(Boolean).map(reply => reply.lock) };
 }
 
-/**
- * Descriptions of sessions that were shown. After a session has ended, the member no longer has
- * them.
- */
-const described = new Map();
-const DESCRIBED_MAX = 1_000;
-
-/** Describes a session so that people find the program: its host and command, if they are known. */
+/** Describes a session so that people find the program: its host, command and user, if known. */
 function description({ session_name: name, metadata = {}, session, owner_id: owner = "" }) {
   const program = metadata.command ?? name;
   // Clients use the process as the owner, with a random part for each lock.
   const process = owner.replace(/(^|\/)[0-9a-f-]{16,}$/, "");
-  if (!metadata.host && !program) return described.get(session) ?? (process || `session …${String(session).slice(-4)}`);
-  const parts = [metadata.host, program, process === owner ? owner : null].filter(Boolean);
-  const text = [...new Set(parts)].join(" · ");
-  described.delete(session);
-  described.set(session, text);
-  if (described.size > DESCRIBED_MAX) described.delete(described.keys().next().value);
-  return text;
+  const parts = [metadata.host, program, process === owner ? owner : null, metadata.user].filter(Boolean);
+  return [...new Set(parts)].join(" · ") || process || `session …${String(session).slice(-4)}`;
 }
 
-export const holder = who => link("session", who.session, description(who), { class: "holder" });
+const COMMAND_MAX = 60;
+
+/** A link to a session: its host in bold without the domain, and its command without folders. */
+export function holder(who) {
+  const title = description(who);
+  const [host, ...rest] = title.split(" · ");
+  const program = rest.map(part => ` · ${part.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/")}`).join("");
+  const name = host === who.metadata?.host ? host.replace(/\.[a-z].*/i, "") : host;
+  const short = program.length > COMMAND_MAX ? `${program.slice(0, COMMAND_MAX)}…` : program;
+  return link("session", who.session, [h("strong", {}, name), short], { class: "holder", title });
+}
 
 const VALUE_MAX = 80;
 
@@ -74,13 +74,20 @@ const published = ({ value, value_bytes: bytes }) =>
 
 export function draw({ locks, waits }, where) {
   const first = lock => lock.holders[0];
+  const age = lock => Number(first(lock)?.held_ms ?? 0);
   return [
     top(title, filter(where, "Names that begin with")),
-    drawReply(locks, ({ locks, next }) => [
+    drawReply(locks, found => [
       listed("locks", where, {
         id: "locks",
         label: "Locks",
-        rows: locks,
+        ...found,
+        age,
+        waiters: "waiter_count",
+        states: lock => [
+          Number(lock.waiter_count) ? ["waiting", "waited for"] : ["held", "held"],
+          lock.should_yield && ["waiting", "should yield"],
+        ],
         key: lock => lock.name,
         columns: [
           ["Lock", lock => link("lock", lock.name)],
@@ -89,15 +96,13 @@ export function draw({ locks, waits }, where) {
             lock => [
               first(lock) ? holder(first(lock)) : "",
               Number(lock.holder_count) > 1 ? ` and ${count(lock.holder_count - 1)} more` : "",
-              " ",
-              lock.should_yield ? state("waiting", "should yield") : null,
             ],
           ],
-          ["Value", lock => first(lock) && published(first(lock))],
-          ["For", lock => first(lock) && since(first(lock).held_ms)],
-          ...leases(lock => first(lock)?.remaining_ms, "less"),
+          ["Value", lock => first(lock) && published(first(lock)), "less"],
+          ["For", lock => first(lock) && since(first(lock).held_ms), null, age],
+          ["Lease", lock => lease(first(lock)?.remaining_ms), "less"],
           ["Token", lock => first(lock) && copied(first(lock).token), "less"],
-          ["Waiting", lock => (Number(lock.waiter_count) ? state("waiting", count(lock.waiter_count)) : "")],
+          counted("Waiting", "waiter_count"),
         ],
         empty: [
           h("p", {}, "No lock is held. Try:"),
@@ -106,7 +111,6 @@ export function draw({ locks, waits }, where) {
           shell(command("elect", ["--value", "10.0.0.4:8080"], ["leader", "sleep", "30"])),
         ],
       }),
-      pages(where, next),
     ]),
     waits.length ? [h("h2", {}, "Who waits for whom"), graph(waits)] : null,
   ];
@@ -158,6 +162,7 @@ const others = ({ holder_count: holders }) =>
   Number(holders) > 1 ? `, which ${several(holders - 1, "other")} ${verb(holders - 1, "hold")} too` : "";
 
 const ENDS = { released: "done", lost: "wrong", "force-released": "wrong" };
+export const eventState = ({ kind }) => state(ENDS[kind] ?? (kind === "granted" ? "held" : "plain"), kind);
 /** How many earlier holders and waiters the timeline shows. */
 const ENDED_MAX = 8;
 const WAITERS_MAX = 8;
@@ -172,7 +177,7 @@ function history(lock) {
     return rows.get(who.session);
   };
   for (const event of lock.events.filter(event => event.kind in ENDS).slice(-ENDED_MAX)) {
-    const ended = Number(event.ago_ms);
+    const ended = Math.max(0, now() - event.unix_ms);
     row(event).bars.push({
       from: ended + Number(event.after_ms),
       to: ended,
@@ -188,10 +193,41 @@ function history(lock) {
   return lanes([...rows.values()], `Who held ${lock.name} when`);
 }
 
+/** The question "who held it at this time", and its answer. `where.at` is a local minute. */
+function heldAt({ events, holders }, where) {
+  const from = new Date(where.at).getTime();
+  const grants = new Map(events.filter(one => one.kind === "granted").map(one => [one.token, Number(one.unix_ms)]));
+  // The grant may no longer be in the history.
+  const hold = (who, end, ms) => ({ who, begin: grants.get(who.token) ?? end - ms, end });
+  const holds = [
+    ...events.filter(one => one.kind in ENDS).map(one => hold(one, Number(one.unix_ms), one.after_ms)),
+    ...holders.filter(one => one.depth).map(one => hold(one, now(), one.held_ms)),
+  ];
+  const found = holds.filter(({ begin, end }) => begin < from + 60_000 && end >= from);
+  const oldest = Number(events[0]?.unix_ms ?? now());
+  const line = ({ who, begin, end }) =>
+    h(
+      "p",
+      {},
+      [holder(who), ` with token ${who.token}, from `, when(begin)],
+      who.kind ? [" to ", when(end), " ", eventState(who), " ", who.detail] : " until now",
+    );
+  const onchange = ({ target }) => location.replace(to(where, { at: (target.given = target.value) }));
+  const input = h("input", { type: "datetime-local", "data-keep": true, value: where.at ?? "", onchange });
+  const none = from > now() ? "That is in the future." : from >= oldest ? "No one held it in that minute." : null;
+  const cut = `The history begins at ${exactly(oldest)}. A lock keeps its newest 128 events, for up to seven days.`;
+  return h(
+    "section",
+    { key: "held-at", id: "held-at", class: "card" },
+    h("label", { class: "filter" }, "Who held it at", input),
+    from ? [found.length ? found.map(line) : h("p", {}, none), from < oldest && h("p", { class: "quiet" }, cut)] : null,
+  );
+}
+
 const lock = {
   title: "Lock",
   load: ({ name }) => get("locks", { name }),
-  draw({ lock }) {
+  draw({ lock }, where) {
     const [first] = lock.holders;
     const release = holder =>
       button("Force release", {
@@ -265,14 +301,15 @@ const lock = {
           ]
         : null,
       h("h3", {}, "History"),
+      heldAt(lock, where),
       table({
         id: "lock-events",
         label: "History",
         rows: [...lock.events].reverse(),
         key: event => `${event.token} ${event.kind} ${event.session} ${event.detail}`,
         columns: [
-          ["When", event => ago(event.ago_ms)],
-          ["What", event => state(ENDS[event.kind] ?? "plain", event.kind)],
+          ["When", event => when(event.unix_ms)],
+          ["What", eventState],
           ["Token", event => copied(event.token)],
           ["Who", holder],
           ["Why", event => event.detail],

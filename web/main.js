@@ -4,7 +4,7 @@
 // it at once, after each change, and every few seconds, because leases run out. Loading pauses
 // while the page is hidden, and never takes more than a tenth of the time.
 
-import { OF_THING, address, count, h, patch, showExact, spelled, table } from "./dom.js";
+import { address, count, h, isOfThing, patch, several, showExact, spelled, table } from "./dom.js";
 import { access, cluster, isKnown, listen } from "./server.js";
 import { fullLabel, label, refusal } from "./question.js";
 import { find } from "./search.js";
@@ -188,7 +188,9 @@ let isStarted = false;
 function menu() {
   const { place } = route();
   const links = Object.entries(PLACES).map(([name, { title }]) => {
-    const mark = now.marks[name] ? [" ", h("strong", {}, count(now.marks[name]))] : null;
+    const [number, tone] = now.badge(name);
+    const says = `${several(number, "thing")} to look at`;
+    const mark = number ? [" ", h("strong", { class: tone, title: says }, count(number))] : null;
     return h("a", { href: `#${name}`, "aria-current": name === place ? "page" : null }, title, mark);
   });
   patch(places, h("nav", { "aria-label": "Places" }, links));
@@ -199,7 +201,8 @@ function go() {
   const view = PLACES[where.place];
   menu();
   const { kind, name } = where;
-  const ofList = JSON.stringify(Object.entries(where).filter(([field]) => !OF_THING.includes(field)));
+  // Fields with a dot only sort and filter the rows that were read: see `sorted`.
+  const ofList = JSON.stringify(Object.entries(where).filter(([field]) => !isOfThing(field) && !field.includes(".")));
   if (shown !== ofList) {
     shown = ofList;
     list.setAttribute("aria-label", view.title);

@@ -1,10 +1,10 @@
 // The cluster: members, sessions of clients, APIs of this port, and users.
 
 import { copied, count, facts, h, link, since, size, state, table } from "./dom.js";
-import { lease, leases, listed, pages, to, top } from "./lists.js";
+import { counted, lease, listed, tab, to, top } from "./lists.js";
 import { button, command, drawReply, shell } from "./question.js";
 import { isRoot } from "./rights.js";
-import { cluster, get, list } from "./server.js";
+import { all, cluster, get, isUp } from "./server.js";
 import * as users from "./users.js";
 
 export const title = "Cluster";
@@ -12,7 +12,7 @@ export const title = "Cluster";
 /** The stream contains the members, so they are shown even if the sessions cannot be read. */
 export async function load({ part, after }) {
   if (part === "users") return { of: await users.load() };
-  return { sessions: await list("sessions", { after, limit: 1_000 }).catch(error => error) };
+  return { sessions: await all("sessions", { after }).catch(error => error) };
 }
 
 const PARTS = [
@@ -29,11 +29,7 @@ const health = (member, own) =>
 
 export function draw({ of, sessions }, where) {
   const links = PARTS.map(([part, text]) =>
-    h(
-      "a",
-      { href: to({ place: where.place, part }, {}), "aria-current": part === (where.part ?? "") ? "true" : null },
-      text,
-    ),
+    tab(to({ place: where.place, part }, {}), part === (where.part ?? ""), text),
   );
   const head = [top(title), h("p", { class: "tabs" }, links)];
   return [head, of === undefined ? drawMembers(sessions, where) : users.draw(of)];
@@ -42,8 +38,6 @@ export function draw({ of, sessions }, where) {
 function drawMembers(sessions, where) {
   const { status } = cluster;
   const members = [...(status?.members ?? [])].sort((a, b) => (a.name < b.name ? -1 : 1));
-  const leader = members.find(member => member.id === status.leader);
-  const leads = leader?.id === status?.member_id;
   const zookeeper = status?.zookeeper;
   const lead = member =>
     button("Make leader", {
@@ -68,19 +62,13 @@ function drawMembers(sessions, where) {
         ["Memory", member => member.memory_used_bytes && size(member.memory_used_bytes)],
         ["Disk free", member => member.disk_free_bytes && size(member.disk_free_bytes)],
         ["Version", member => member.version],
-        ...(leads ? [["Action", member => !member.leader && member.role === "VOTER" && lead(member)]] : []),
+        [
+          "Action",
+          member => status.has_majority && !member.leader && member.role === "VOTER" && isUp(member) && lead(member),
+        ],
       ],
       empty: "",
     }),
-    leader && !leads
-      ? h(
-          "p",
-          { class: "quiet" },
-          "To choose another leader, open ",
-          h("a", { href: `${leader.client_urls[0]}/#cluster` }, `the page of the leader, ${leader.name}`),
-          ".",
-        )
-      : null,
     status
       ? facts([
           ["Term", status.raft_term],
@@ -105,27 +93,28 @@ function drawMembers(sessions, where) {
         ]
       : null,
     h("h2", {}, "Sessions"),
-    drawReply(sessions, ({ sessions, next }) => [
-      listed(
-        "sessions",
-        { after: where.after },
-        {
-          id: "sessions",
-          label: "Sessions",
-          rows: sessions,
-          key: session => session.id,
-          columns: [
-            ["Session", session => link("session", session.id, session.name || session.id)],
-            ["Host", session => session.metadata.host],
-            ["For", session => since(session.age_ms)],
-            ...leases(session => session.remaining_ms),
-            ["Owns", session => count(session.owned_count)],
-            ["Kind", session => session.lease && "etcd lease"],
+    drawReply(sessions, found => [
+      listed("sessions", where, {
+        id: "sessions",
+        label: "Sessions",
+        ...found,
+        age: "age_ms",
+        key: session => session.id,
+        columns: [
+          [
+            "Session",
+            session => link("session", session.id, session.name || session.id),
+            null,
+            session => session.name,
           ],
-          empty: "No client has a session.",
-        },
-      ),
-      pages(where, next),
+          ["Host", session => h("strong", {}, session.metadata.host), null, session => session.metadata.host ?? ""],
+          ["For", session => since(session.age_ms), null, "age_ms"],
+          ["Lease", session => lease(session.remaining_ms)],
+          counted("Owns", "owned_count"),
+          ["Kind", session => session.lease && "etcd lease"],
+        ],
+        empty: "No client has a session.",
+      }),
     ]),
     h("h2", {}, "APIs of this port"),
     h(

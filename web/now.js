@@ -6,6 +6,7 @@ import { holder } from "./locks.js";
 import { command, shell } from "./question.js";
 import { isRoot, may, sees } from "./rights.js";
 import { access, all, cluster, get, isUp, namespace } from "./server.js";
+import { isDown } from "./services.js";
 import { decisions, named } from "./work.js";
 
 export const title = "Now";
@@ -60,29 +61,41 @@ async function check(name) {
     // NOT_FOUND: the namespace has just been deleted.
     if (reason && reason.code !== "NOT_FOUND") of.failed.push(`${part}: ${reason.message}`);
   });
-  const long = of.locks.filter(lock => Number(lock.holders[0]?.held_ms) > LONG_HELD).slice(0, HISTORIES_MAX);
-  const isUnusual = await Promise.all(long.map(lock => isHeldLonger(lock, name)));
-  of.long = long.filter((_, at) => isUnusual[at]);
+  // A holder that publishes a value is an elected leader, and is meant to stay.
+  const long = of.locks.filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
+  if (long.length > HISTORIES_MAX) of.cut.push("locks");
+  const checked = long.sort((a, b) => b.waited_ms - a.waited_ms).slice(0, HISTORIES_MAX);
+  await Promise.all(checked.map(async lock => (lock.usual = await longestHold(lock.name, name))));
+  of.long = checked.filter(lock => lock.holders[0].held_ms > 2 * lock.usual);
   return of;
 }
 
-/** Compares with earlier holders: a nightly backup takes long every night. */
-async function isHeldLonger({ name, holders }, namespace) {
-  const { lock } = await get("locks", { name, namespace, waiters_limit: 1 }).catch(() => ({}));
+/** How long earlier holders took at most: a nightly backup takes long every night. */
+async function longestHold(name, namespace) {
+  const { lock } = await get("locks", { name, namespace: namespace || "default", waiters_limit: 1 }).catch(() => ({}));
   const before = lock?.events.filter(event => event.kind === "released").map(event => Number(event.after_ms)) ?? [];
-  return holders[0].held_ms > 2 * Math.max(0, ...before);
+  return Math.max(0, ...before);
 }
 
-/** Number of problems by place, as of the last read. */
-export let marks = {};
+/** The number of problems by place and the tone of the worst, as of the last read. */
+let badges = {};
+
+export function badge(place) {
+  if (place !== "cluster" || !cluster.status) return badges[place] ?? [0];
+  const number = alarms().length + voters().filter(member => !isUp(member)).length;
+  return [number, condition()[0] === "lost" ? "wrong" : "waiting"];
+}
 
 export async function load() {
   const names = access.namespaces.filter(name => name !== (namespace || "default"));
   const [own, others] = [await check(namespace), []];
   // One after the other, so that calls for the user's next click do not wait behind all of them.
   for (const name of names.slice(0, NAMESPACES_MAX)) others.push(await check(name));
-  marks = {};
-  for (const [place, , , pick] of KINDS) marks[place] = (marks[place] ?? 0) + pick(own).length;
+  badges = {};
+  for (const [place, , what, pick] of KINDS) {
+    const { length } = pick(own);
+    if (length) (badges[place] ??= [0, WARNINGS.includes(what) ? "waiting" : "wrong"])[0] += length;
+  }
   return { own, others, isCut: names.length > NAMESPACES_MAX };
 }
 
@@ -115,6 +128,8 @@ export function condition() {
   return alarms().length || !voters().every(isUp) ? ["weak", "degraded"] : ["", "healthy"];
 }
 
+const WELL = "All is well.";
+
 /** The headline, and a line about members, locks and callers. */
 function headline(problems, { failed, cut }) {
   const { status } = cluster;
@@ -128,8 +143,9 @@ function headline(problems, { failed, cut }) {
   const callers = `${several(status.waiters, "caller")} ${verb(status.waiters, "wait")}`;
   // These numbers include all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks}, ${callers}.` : "";
+  const says = down.length ? loss(down, all.length) : verdict(problems, failed, cut);
   return [
-    h("h1", {}, down.length ? loss(down, all.length) : verdict(problems, failed, cut)),
+    h("h1", { class: down.length || problems ? "wrong" : says === WELL && "done" }, says),
     h("p", { class: "quiet" }, members, counts),
     cut.length ? h("p", { class: "quiet" }, `There are too many ${cut.join(" and ")} to check all of them.`) : null,
   ];
@@ -147,13 +163,13 @@ function verdict(problems, failed, cut) {
     return `${cut.length ? "At least " : ""}${several(problems, "thing")} ${verb(problems, "need")} attention.`;
   if (failed.length) return "Some data could not be loaded.";
   if (cut.length) return "No problems found, but not everything was checked.";
-  if (CHECKED.every(kind => sees(kind))) return "All is well.";
+  if (CHECKED.every(kind => sees(kind))) return WELL;
   return CHECKED.some(kind => may("read", kind))
     ? "No problems found in what you may see."
     : "Your roles do not let you see possible problems.";
 }
 
-/** The revision of a cluster in which nothing has been created yet. */
+/** The revision of a cluster in which nothing has been created yet, except for namespaces. */
 const NEW = "1";
 const examples = () =>
   h(
@@ -164,8 +180,8 @@ const examples = () =>
       ["One at a time", command("lock", [], ["demo", "sleep", "30"])],
       ["Only once, even if you repeat it", command("once", [], ["order=42", "echo", "charged"])],
       ["A job for a worker", command("queue put", [], ["mails", "hello"])],
-      ["The problems that this solves", "tenure tour"],
     ].map(([why, line]) => h("div", { class: "panel" }, why, shell(line))),
+    h("p", { class: "lead" }, h("a", { href: "./tour/" }, "Take the tour"), " to see the problems that Tenure solves."),
   );
 
 // ---- Problems, the worst first ----
@@ -187,7 +203,8 @@ function alarms() {
     ...(Number(limit) && Number(used) >= Number(limit)
       ? ["The memory is full: changes that need more are refused"]
       : []),
-    // The headline already names the members that are down.
+    ...others.filter(member => member.role !== "VOTER" && !isUp(member)).map(member => `${member.name} is down`),
+    // These lines and the headline already name the members that are down.
     ...texts.filter(text => !down.some(name => text.includes(name))),
     ...access.full.map(name => `The namespace ${name} is full: changes that need more are refused`),
     ...status.members
@@ -196,11 +213,13 @@ function alarms() {
   ];
 }
 
-const isDown = service => Number(service.critical) && !Number(service.passing) && !Number(service.warning);
 const critical = service => {
   const all = ["passing", "warning", "critical", "draining"].reduce((sum, health) => sum + Number(service[health]), 0);
-  return [link("service", service.service), wrong(`${service.critical} of ${several(all, "instance")} critical`)];
+  const says = `${service.critical} of ${several(all, "instance")} critical`;
+  return [link("service", service.service), state(isDown(service) ? "wrong" : "waiting", says)];
 };
+
+const WARNINGS = ["without workers", "partly critical", "held unusually long"];
 
 /**
  * Each kind of problem: its place, the thing, what is wrong, how to find it in a namespace, and its
@@ -270,7 +289,16 @@ const KINDS = [
     of => (of.long.length ? [of.long] : []),
     locks => [
       state("waiting", "Held unusually long while others wait:"),
-      locks.map(lock => h("span", {}, link("lock", lock.name), " for ", since(lock.holders[0].held_ms))),
+      locks.map(lock =>
+        h(
+          "span",
+          {},
+          link("lock", lock.name),
+          " for ",
+          since(lock.holders[0].held_ms),
+          lock.usual ? `, usually up to ${span(lock.usual)}` : "",
+        ),
+      ),
     ],
   ],
 ];
@@ -296,7 +324,7 @@ function problems({ own, others }) {
     all += found.length;
     const shown = found.slice(0, found.length > SHOWN + 1 ? SHOWN : found.length).map(draw);
     // The first part is the link with its name.
-    rows.push(...shown.map(parts => [at, h("li", { key: `${at} ${parts[0].href ?? ""}` }, parts)]));
+    rows.push(...shown.map(parts => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]));
     const rest = found.length - shown.length;
     const more = `${several(rest, `more ${kind}`)} ${what}`;
     if (rest) rows.push([at, h("li", { key: `${at} more`, class: "quiet" }, more)]);
@@ -344,7 +372,7 @@ export function draw(data) {
     failed.map(what => h("p", { class: "refusal", key: what }, `Could not load ${what}`)),
     all ? h("section", { class: "problems", "aria-label": "Problems" }, h("ul", {}, rows)) : null,
     waiting(data.own),
-    isRoot() && cluster.status?.revision === NEW ? examples() : null,
+    isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
     h(
       "section",
       { class: "charts", "aria-label": "The last minutes" },

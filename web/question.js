@@ -1,8 +1,8 @@
 // Dialogs that confirm changes, and show the command that does the same.
 
-import { address, copied, h, patch, spelled } from "./dom.js";
+import { address, copied, count, h, patch, spelled } from "./dom.js";
 import { KINDS, flags, may } from "./rights.js";
-import { Refusal, change, cluster, entrance, namespace } from "./server.js";
+import { Refusal, batch, change, cluster, entrance, isRead, namespace } from "./server.js";
 
 /** Characters that a terminal may execute when they are pasted, or does not show as they are. */
 const UNSEEN = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
@@ -76,6 +76,7 @@ export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label()
  * - `call` and `message` are sent. `message` depends on the fields.
  * - `shell` is the command that does the same, or a function of the fields. The default is
  *   `tenure call`.
+ * - `send` replaces the single call. It can report progress, and learns if the dialog was closed.
  * - `refused` can replace the text of an error.
  * - `done` receives the answer. If it returns a text, the dialog shows that instead of closing.
  * - `isGone`: the change deletes the open thing, so its details are closed.
@@ -92,6 +93,7 @@ export function ask({
   call,
   message,
   shell: line = values => calling(call, message(values)),
+  send = values => change(call, message(values)),
   refused,
   done,
   isGone,
@@ -108,7 +110,11 @@ export function ask({
   const answer = h("div", {});
   const shown = h("div", {});
   const button = h("button", { type: "submit", class: harmful ? "harmful" : "main" }, go);
-  const redraw = () => patch(shown, h("div", {}, shell(typeof line === "function" ? line(values()) : line)));
+  const redraw = () => line && patch(shown, h("div", {}, shell(typeof line === "function" ? line(values()) : line)));
+  const report = progress => {
+    answer.replaceChildren(progress);
+    return dialog.open;
+  };
   const from = location.hash;
   // After an unknown outcome `still` could see our own change.
   let isUnknown = false;
@@ -127,7 +133,7 @@ export function ask({
     answer.replaceChildren(h("p", { class: "quiet" }, "Sending…"));
     try {
       if (!isUnknown) await still?.();
-      const reply = await change(call, message(values()));
+      const reply = await send(values(), report);
       const more = done?.(reply);
       if (!more) dialog.close();
       // The user may have opened something else meanwhile.
@@ -182,7 +188,7 @@ export function ask({
       Object.values(inputs).map(({ row }) => row),
       answer,
       h("div", { class: "buttons" }, button, h("button", { type: "button", onclick: () => dialog.close() }, "Close")),
-      h("p", { class: "quiet" }, "The same in a terminal:"),
+      line && h("p", { class: "quiet" }, "The same in a terminal:"),
       shown,
     ),
   );
@@ -195,7 +201,10 @@ export function ask({
   };
 }
 
-function input(name, { label, value = "", type = "text", step, hint, choices, required = true, autocomplete = "off" }) {
+function input(
+  name,
+  { label, value = "", type = "text", step, pattern, hint, choices, required = true, autocomplete = "off" },
+) {
   const id = `field-${name}`;
   let control;
   if (choices) {
@@ -208,7 +217,7 @@ function input(name, { label, value = "", type = "text", step, hint, choices, re
     control = h("textarea", { id, rows: 8, spellcheck: "false" }, value);
   } else {
     const isRequired = required && type !== "checkbox";
-    control = h("input", { id, type, step, required: isRequired, autocomplete, autocapitalize: "none" });
+    control = h("input", { id, type, step, pattern, required: isRequired, autocomplete, autocapitalize: "none" });
   }
   if (type === "checkbox") control.checked = Boolean(value);
   else if (!choices) control.value = value;
@@ -246,7 +255,7 @@ const MANAGED = [
 function lacking(call) {
   const kind = CHANGED[call.split(":")[0]];
   const verb = MANAGED.includes(call) ? "manage" : "write";
-  return kind && !may(verb, kind) ? `${verb} ${kind}` : null;
+  return kind && !isRead(call) && !may(verb, kind) ? `${verb} ${kind}` : null;
 }
 
 /**
@@ -268,6 +277,102 @@ export function button(text, question) {
     text,
   );
 }
+
+/** Rows in one request: the ids of one call, or the calls of a batch. */
+const IDS_MAX = 1_000;
+const CALLS_MAX = 100;
+
+/**
+ * A button that acts on exactly these rows, a part at a time. It stops at a failure that may pass,
+ * or when the dialog is closed. The next submit continues with the rest.
+ *
+ * - `message` receives the fields and one row. With `byIds` it receives a part of the rows, and
+ *   the reply has a `count`.
+ * - `past` is the word for a row that is done, and `skipped` says why the member left rows alone.
+ * - `done` receives all replies.
+ */
+export function bulk(text, rows, { call, message, byIds, past, skipped, still, done, ...question }) {
+  const size = byIds ? IDS_MAX : CALLS_MAX;
+  const messages = (values, part) => (byIds ? [message(values, part)] : part.map(row => message(values, row)));
+  const [replies, failed, unknown] = [[], [], new Set()];
+  let left = rows;
+  let changed = 0;
+  const summary = () => {
+    const unchanged = rows.length - left.length - changed - failed.length;
+    return [
+      `${count(changed)} of ${count(rows.length)} ${past}.`,
+      unchanged ? ` ${count(unchanged)} skipped: ${skipped}.` : "",
+      failed.length ? ` ${count(failed.length)} failed, the first with: ${ended(failed[0].message)}` : "",
+      unknown.size ? ` ${count(unknown.size)} may have been ${past}: the outcome is unknown.` : "",
+      left.length > unknown.size ? ` ${count(left.length - unknown.size)} not yet.` : "",
+    ].join("");
+  };
+  const send = async (values, report) => {
+    const progress = () =>
+      h("progress", { "aria-label": "Progress", max: rows.length, value: rows.length - left.length });
+    while (left.length && report(h("p", {}, progress(), summary(), " Close this to stop."))) {
+      const part = left.slice(0, size);
+      // Some of the rows may show our own change.
+      const stale = (await still?.(part.filter(row => !unknown.has(row)))) ?? [];
+      left = left.filter(row => !stale.includes(row));
+      if (stale.length) continue;
+      const sent = messages(values, part);
+      const answers = await (byIds ? change(call, sent[0]) : batch(call, sent)).catch(error => error);
+      const isRefused = answers instanceof Error;
+      const open = part.filter((row, at) => {
+        const answer = answers[at] ?? answers;
+        if (answer.outcome === "unknown" && !isRead(call)) unknown.add(row);
+        if (isRefused || answer.retryable || answer.outcome === "unknown") return true;
+        unknown.delete(row);
+        if (answer instanceof Error) failed.push(answer);
+        else if (!byIds || !at) {
+          replies.push(answer);
+          // A delete also succeeds if nothing was there.
+          changed += Number(answer.count ?? answer.deleted ?? 1);
+        }
+      });
+      left = [...open, ...left.slice(size)];
+      if (open.length === part.length) throw isRefused ? answers : answers[0];
+    }
+  };
+  return button(text, {
+    call,
+    shell: values =>
+      messages(values, rows)
+        .map(one => calling(call, one))
+        .join("\n"),
+    ...question,
+    // A longer command would be of no use.
+    ...(rows.length > size && { shell: null }),
+    send,
+    refused: error =>
+      left.length < rows.length || unknown.size
+        ? h("p", { class: "refusal", role: "alert" }, `${ended(error.message)} ${summary()} It is safe to try again.`)
+        : null,
+    done() {
+      const more = done?.(replies);
+      return changed < rows.length ? [summary(), " ", more] : more;
+    },
+  });
+}
+
+/** A button that reads these rows in full, and saves them as a file with one line of JSON each. */
+export const exporter = (these, rows, call, message, says) =>
+  bulk(`Export ${these}`, rows, {
+    title: `Export ${these}?`,
+    go: "Export",
+    says: `The file has one line of JSON for each, including ${says}.`,
+    call,
+    message: (_, row) => message(row),
+    past: "exported",
+    shell: null,
+    done(replies) {
+      const lines = replies.map(reply => `${JSON.stringify(reply.record ?? reply.job)}\n`);
+      const href = URL.createObjectURL(new Blob(lines));
+      h("a", { href, download: `${call.split(":")[0]}.jsonl` }).click();
+      setTimeout(() => URL.revokeObjectURL(href), 60_000);
+    },
+  });
 
 function explain(text, right) {
   const dialog = h(

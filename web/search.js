@@ -74,7 +74,7 @@ export async function find(typed) {
         const others = isAll
           ? []
           : kind === "once"
-            ? rows(await listRecords(text, SHOWN, first))
+            ? (await listRecords(text, { rows: first.records, more: first.next })).rows
             : prefix
               ? rows(await list(call, { ...fields, [prefix]: text, limit: SHOWN }))
               : [];

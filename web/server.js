@@ -257,13 +257,14 @@ const ROWS_MAX = 10_000;
  * Reads all pages of a list, up to the limits: then `more` is not empty. With a filter, a page may
  * be empty even if others follow.
  */
-export async function all(things, fields, name = things) {
-  const found = { rows: [], more: "" };
+export async function all(things, { after = "", ...fields }, name = things) {
+  const found = { rows: [], more: after };
   for (let pages = 0; pages < PAGES_MAX && found.rows.length < ROWS_MAX; pages += 1) {
-    const reply = await list(things, { ...fields, limit: 1_000, after: found.more });
-    found.rows.push(...reply[name]);
-    found.more = reply.next;
-    if (!reply.next) break;
+    const reply = await list(things, { ...fields, limit: 1_000, [things === "kv" ? "resume" : "after"]: found.more });
+    found.rows = found.rows.concat(reply[name]);
+    // The list of sessions ends with the id 0.
+    found.more = things === "sessions" && reply.next === "0" ? "" : reply.next;
+    if (!found.more) break;
   }
   return found;
 }
@@ -289,19 +290,38 @@ const unsettled = new Map();
  * it happens only once. This holds across dialogs, because people close one and open it again.
  */
 export async function change(call, message) {
-  const text = JSON.stringify([call, message]);
-  const id = unsettled.get(text) ?? requestId();
-  unsettled.set(text, id);
-  let isUnknown = false;
-  try {
-    return await post(call, message, { "idempotency-key": id }, true);
-  } catch (error) {
-    isUnknown = error.outcome === "unknown";
-    throw error;
-  } finally {
-    if (!isUnknown) unsettled.delete(text);
-  }
+  const send = ([id]) => post(call, message, { "idempotency-key": id }, true).then(reply => [reply]);
+  return (await withIds(call, [message], send))[0];
 }
+
+/** Gives `send` a request id for each message, and keeps the ids whose outcome stays unknown. */
+async function withIds(call, messages, send) {
+  const texts = messages.map(message => JSON.stringify([call, message]));
+  const wasUnknown = texts.map(text => unsettled.has(text));
+  texts.forEach(text => unsettled.set(text, unsettled.get(text) ?? requestId()));
+  const answers = await send(texts.map(text => unsettled.get(text))).catch(error => error);
+  texts.forEach((text, at) => {
+    const { outcome, retryable } = answers[at] ?? answers;
+    // If a retry is turned away, the first try may still have worked.
+    if (outcome !== "unknown" && !(wasUnknown[at] && retryable)) unsettled.delete(text);
+  });
+  if (answers instanceof Error) throw answers;
+  return answers;
+}
+
+export const isRead = call => call.endsWith(":get");
+
+/** Sends one call for each message in a single request. Returns a reply or a `Refusal` for each. */
+export const batch = (call, messages) =>
+  withIds(call, messages, async ids => {
+    const calls = messages.map((message, at) => ({
+      path: `/v1/${call}`,
+      body: { ...within(call), ...message, ...(isRead(call) && staleness()) },
+      idempotency_key: isRead(call) ? undefined : ids[at],
+    }));
+    const { answers } = await ask("batch", json({ calls }), !isRead(call));
+    return answers.map(({ status, body }) => (status < 300 ? body : new Refusal(body)));
+  });
 
 /** `crypto.randomUUID` requires https. */
 function requestId() {
@@ -379,7 +399,7 @@ function note(before, after) {
     at: Number(after.unix_ms),
     requests: (after.requests - before.requests) / seconds,
     changes: (after.revision - before.revision) / seconds,
-    sync_ms: syncs > 0 ? (after.sync_us - before.sync_us) / syncs / 1_000 : 0,
+    sync_ms: syncs > 0 ? (after.sync_us - before.sync_us) / syncs / 1_000 : null,
   });
   if (cluster.figures.length > FIGURES_MAX) cluster.figures.shift();
 }

@@ -1,46 +1,49 @@
 // Services and the health of their instances.
 
-import { copied, count, facts, h, link, several, size, state, verb } from "./dom.js";
-import { listed, pages, top } from "./lists.js";
+import { copied, facts, h, link, several, size, state, verb } from "./dom.js";
+import { counted, listed, top } from "./lists.js";
 import { button, command, shell } from "./question.js";
-import { get, list } from "./server.js";
+import { all, get } from "./server.js";
 
 export const title = "Services";
 
-const TONES = { PASSING: "done", WARNING: "waiting", CRITICAL: "wrong", DRAINING: "over" };
+const TONES = { CRITICAL: "wrong", WARNING: "waiting", PASSING: "done", DRAINING: "over" };
+const worstFirst = (a, b) => Object.keys(TONES).indexOf(a.health) - Object.keys(TONES).indexOf(b.health);
 
-export const load = ({ after }) => list("services", { after, limit: 1_000 });
+export const load = ({ after }) => all("services", { after });
 
-const some = (tone, number) => (Number(number) ? state(tone, count(number)) : "0");
+export const isDown = service => Number(service.critical) && !Number(service.passing) && !Number(service.warning);
 
-export function draw({ services, next }, where) {
-  return [
-    top(title),
-    listed(
-      "services",
-      { after: where.after },
-      {
-        id: "services",
-        label: "Services",
-        rows: services,
-        key: service => service.service,
-        columns: [
-          ["Service", service => link("service", service.service)],
-          ["Passing", service => some("done", service.passing)],
-          ["Warning", service => some("waiting", service.warning)],
-          ["Critical", service => some("wrong", service.critical)],
-          ["Draining", service => some("over", service.draining)],
-          ["State", service => service.guarded && state("wrong", "guarded")],
-        ],
-        empty: [
-          h("p", {}, "No service is registered. Try:"),
-          shell(command("service run", ["--port", "8080"], ["web", "python3", "-m", "http.server", "8080"])),
-        ],
-      },
-    ),
-    pages(where, next),
-  ];
-}
+const states = service => [
+  isDown(service)
+    ? ["wrong", "down"]
+    : Number(service.critical) + Number(service.warning)
+      ? ["waiting", "degraded"]
+      : Number(service.passing)
+        ? ["done", "healthy"]
+        : ["over", "not serving"],
+  service.guarded && ["wrong", "guarded"],
+];
+
+export const draw = (found, where) => [
+  top(title),
+  listed("services", where, {
+    id: "services",
+    label: "Services",
+    ...found,
+    prefix: "",
+    states,
+    key: service => service.service,
+    columns: [
+      ["Service", service => link("service", service.service)],
+      ...["Passing", "Warning", "Critical", "Draining"].map(name => counted(name, name.toLowerCase())),
+    ],
+    empty: [
+      h("p", {}, "No service is registered. Try:"),
+      shell(command("service run", ["--port", "8080"], ["web", "python3", "-m", "http.server", "8080"])),
+    ],
+  }),
+];
 
 const service = {
   title: "Service",
@@ -74,30 +77,35 @@ const service = {
             `More than ${percent} % became critical at the same time, so clients still get all of them.`,
           )
         : null,
-      instances.map(one =>
-        h(
-          "section",
-          { key: one.instance, class: "card" },
-          h("h3", {}, one.instance, " ", state(TONES[one.health], one.health.toLowerCase())),
-          facts([
-            ["Address", copied(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
-            ["Reason", one.why],
-            ["Host", one.host],
-            ["Tags", one.tags.join(", ")],
-            ["Weight", one.weight !== 1 && one.weight],
-            ["Ends with", one.session !== "0" && link("session", one.session)],
-            ...Object.entries(one.meta).map(([name, value]) => [name, value.length > 80 ? size(value.length) : value]),
-          ]),
+      [...instances]
+        .sort(worstFirst)
+        .map(one =>
           h(
-            "div",
-            { class: "buttons" },
-            one.health === "DRAINING"
-              ? act("Undrain", "undrain", one, "New clients get this instance again.")
-              : act("Drain", "drain", one, "New clients do not get this instance. Existing connections stay."),
-            act("Remove", "deregister", one, "The instance may register itself again.", true),
+            "section",
+            { key: one.instance, class: "card" },
+            h("h3", {}, one.instance, " ", state(TONES[one.health], one.health.toLowerCase())),
+            facts([
+              ["Address", copied(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
+              ["Reason", one.why],
+              ["Host", one.host],
+              ["Tags", one.tags.join(", ")],
+              ["Weight", one.weight !== 1 && one.weight],
+              ["Ends with", one.session !== "0" && link("session", one.session)],
+              ...Object.entries(one.meta).map(([name, value]) => [
+                name,
+                value.length > 80 ? size(value.length) : value,
+              ]),
+            ]),
+            h(
+              "div",
+              { class: "buttons" },
+              one.health === "DRAINING"
+                ? act("Undrain", "undrain", one, "New clients get this instance again.")
+                : act("Drain", "drain", one, "New clients do not get this instance. Existing connections stay."),
+              act("Remove", "deregister", one, "The instance may register itself again.", true),
+            ),
           ),
         ),
-      ),
       shell(command("service get", ["--all"], [service])),
     ];
   },

@@ -19,110 +19,114 @@ import {
   valueSize,
   verb,
 } from "./dom.js";
-import { EMPTY_PAGE, filter, listed, onlyFirst, pages, tabs, top } from "./lists.js";
-import { REASON, button, calling, command, drawReply, shell } from "./question.js";
-import { Refusal, get, list, together } from "./server.js";
+import { counted, filter, listed, sorted, tabs, top } from "./lists.js";
+import { REASON, bulk, button, calling, command, drawReply, exporter, shell } from "./question.js";
+import { Refusal, all, batch, get, together } from "./server.js";
 
 export const title = "Work";
 
-const LIMIT = 1_000;
-
 export const load = ({ prefix, after, key }) =>
   together({
-    queues: list("queues", { prefix, after, limit: LIMIT }),
-    schedules: list("schedules", { prefix, limit: LIMIT }),
-    records: listRecords(key, 100),
+    queues: all("queues", { prefix, after }),
+    schedules: all("schedules", { prefix }),
+    records: listRecords(key),
   });
 
-const dead = queue => (Number(queue.dead) ? state("wrong", count(queue.dead)) : "0");
+const later = queue => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
+const oldest = queue => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
 
 export function draw({ queues, schedules, records }, where) {
   return [
     top(title, filter(where, "Names that begin with")),
-    drawReply(queues, ({ queues, next }) => [
+    drawReply(queues, found =>
       listed("queues", where, {
         id: "queues",
         label: "Queues",
-        rows: queues,
+        ...found,
+        states: queueStates,
+        age: oldest,
+        waiters: "ready",
         key: queue => queue.name,
         columns: [
           ["Queue", queue => link("queue", queue.name)],
-          ["Ready", queue => count(queue.ready)],
-          ["Oldest", queue => (Number(queue.ready) ? since(queue.oldest_ready_ms) : "")],
-          ["Running", queue => count(queue.leased)],
-          ["Later", queue => count(BigInt(queue.scheduled) + BigInt(queue.backoff) + BigInt(queue.held)), "less"],
-          ["Dead", dead],
-          ["State", queue => stopped(queue)],
+          counted("Ready", "ready"),
+          [
+            "Oldest",
+            queue => (Number(queue.ready) ? since(queue.oldest_ready_ms) : ""),
+            null,
+            queue => oldest(queue) || 0,
+          ],
+          counted("Running", "leased"),
+          ["Later", queue => later(queue) || h("small", {}, "0"), "less", later],
+          counted("Dead", "dead"),
         ],
         empty: [h("p", {}, "No queue yet. Try:"), shell(command("queue put", [], ["mails", "hello"]))],
       }),
-      pages(where, next),
-    ]),
+    ),
     h("h2", {}, "Schedules"),
-    drawReply(schedules, ({ schedules, next }) => [
-      listed(
-        "schedules",
-        { prefix: where.prefix },
-        {
-          id: "schedules",
-          label: "Schedules",
-          rows: schedules,
-          key: schedule => schedule.name,
-          columns: [
-            ["Schedule", schedule => link("schedule", schedule.name)],
-            ["When", schedule => [schedule.calendar, " ", h("small", {}, schedule.time_zone || "UTC")]],
-            ["Next", nextTick],
-            ["Queue", schedule => link("queue", schedule.queue)],
+    drawReply(schedules, found =>
+      listed("schedules", where, {
+        id: "schedules",
+        label: "Schedules",
+        ...found,
+        page: null,
+        states: schedule => [
+          schedule.last_error && ["wrong", "its queue refused a job"],
+          schedule.paused ? ["over", "paused"] : Number(schedule.late_ms) ? ["wrong", "late"] : ["done", "active"],
+        ],
+        key: schedule => schedule.name,
+        columns: [
+          ["Schedule", schedule => link("schedule", schedule.name)],
+          ["When", schedule => [schedule.calendar, " ", h("small", {}, schedule.time_zone || "UTC")]],
+          [
+            "Next",
+            ({ next_unix_ms: [next] }) => next && moment(next),
+            null,
+            ({ next_unix_ms: [next] }) => Number(next ?? 0),
           ],
-          empty: [
-            h("p", {}, "No schedule yet. Try:"),
-            shell(command("schedule put", [], ["nightly", "0 2 * * *", "reports"])),
-          ],
-        },
-      ),
-      onlyFirst(next),
-    ]),
+          ["Queue", schedule => link("queue", schedule.queue)],
+        ],
+        empty: [
+          h("p", {}, "No schedule yet. Try:"),
+          shell(command("schedule put", [], ["nightly", "0 2 * * *", "reports"])),
+        ],
+      }),
+    ),
     h("header", { class: "top" }, h("h2", {}, "Done once"), filter(where, "Keys that begin with", "key")),
-    drawReply(records, ({ records, next }) => [
-      listed(
-        "idempotency",
-        { prefix: where.key },
-        {
-          id: "once",
-          label: "Done once",
-          rows: records,
-          key: named,
-          columns: [
-            ["Key", record => link("once", named(record), record.key)],
-            ["Scope", record => record.scope, "less"],
-            ["State", recordState],
-            ["Note", record => record.note],
-            ["When", record => ago(record.since_ms)],
-          ],
-          empty: [
-            h("p", {}, "Nothing yet. Run a command only once, even if you repeat it:"),
-            shell(command("once", [], ["type=welcome,user=42", "echo", "hello"])),
-          ],
-        },
-      ),
-      onlyFirst(next),
-    ]),
+    drawReply(records, found =>
+      listed("idempotency", where, {
+        id: "once",
+        label: "Done once",
+        ...found,
+        prefix: where.key ?? "",
+        page: null,
+        states: record => [recordState(record)],
+        age: "since_ms",
+        actions: recordActions,
+        key: named,
+        columns: [
+          ["Key", record => link("once", named(record), record.key), null, record => record.key],
+          ["Scope", record => record.scope, "less"],
+          ["Note", record => record.note],
+          ["When", record => ago(record.since_ms), null, "since_ms"],
+        ],
+        empty: [
+          h("p", {}, "Nothing yet. Run a command only once, even if you repeat it:"),
+          shell(command("once", [], ["type=welcome,user=42", "echo", "hello"])),
+        ],
+      }),
+    ),
   ];
 }
 
 const stopped = queue =>
-  queue.settings.paused
-    ? state("over", "paused")
-    : Number(queue.tripped_ms)
-      ? state("wrong", "paused: too many failures")
-      : "";
+  queue.settings.paused ? ["over", "paused"] : Number(queue.tripped_ms) > 0 && ["wrong", "paused: too many failures"];
 
-const nextTick = schedule =>
-  schedule.paused
-    ? state("over", "paused")
-    : schedule.last_error
-      ? state("wrong", "its queue refused a job")
-      : schedule.next_unix_ms[0] && moment(schedule.next_unix_ms[0]);
+const queueStates = queue => [
+  Number(queue.dead) && ["wrong", "dead jobs"],
+  stopped(queue) ||
+    (Number(queue.leased) ? ["held", "working"] : Number(queue.ready) ? ["waiting", "jobs wait"] : ["plain", "idle"]),
+];
 
 // ---- Done once: idempotency records ----
 
@@ -143,7 +147,7 @@ const WORDS = {
   skipped: "died, counts as done",
   "needs-reconcile": "needs a decision",
 };
-const recordState = record => state(TONES[record.state], WORDS[record.state] ?? record.state);
+const recordState = record => [TONES[record.state], WORDS[record.state] ?? record.state];
 
 /** A record is identified by its scope and key, which are one name in addresses. */
 export const named = record => JSON.stringify([record.scope, record.key]);
@@ -161,19 +165,43 @@ function parted(name) {
 const SCOPES_MAX = 20;
 
 /**
- * Lists records. The server can only filter the keys of one scope, so a filter applies to the
- * scopes of the first records, and to records without a scope. `known` is the reply with the first
- * records, if the caller has read it.
+ * Lists records. The server can only filter the keys of one scope. So if there are too many to
+ * read, a prefix applies to the scopes of the first records, and to records without a scope.
+ * `known` has the first records, if the caller has read them.
  */
-export async function listRecords(prefix, limit, known) {
-  const first = known ?? (await list("idempotency", { all_scopes: true, limit: prefix ? LIMIT : limit }));
+export async function listRecords(prefix, known) {
+  const first = known ?? (await all("idempotency", { all_scopes: true }, "records"));
   if (!prefix) return first;
-  const scopes = [...new Set(["", ...first.records.map(record => record.scope)])].slice(0, SCOPES_MAX);
-  const replies = await Promise.all(scopes.map(scope => list("idempotency", { scope, prefix, limit })));
-  return {
-    records: replies.flatMap(reply => reply.records),
-    next: first.next || replies.find(reply => reply.next)?.next,
-  };
+  if (!first.more) return { rows: first.rows.filter(record => record.key.startsWith(prefix)) };
+  const scopes = [...new Set(["", ...first.rows.map(record => record.scope)])].slice(0, SCOPES_MAX);
+  const found = await Promise.all(scopes.map(scope => all("idempotency", { scope, prefix }, "records")));
+  return { rows: found.flatMap(one => one.rows), more: first.more };
+}
+
+function recordActions(records) {
+  const these = several(records.length, "record");
+  const id = ({ scope, key }) => ({ scope, key });
+  return [
+    exporter(these, records, "idempotency:get", id, "its result"),
+    bulk(`Forget ${these}`, records, {
+      title: `Forget ${these}?`,
+      go: "Forget",
+      harmful: true,
+      says: "The records are deleted, so their work can be done again. Records that changed meanwhile stay.",
+      fields: { reason: REASON },
+      // The member only compares the attempt, which may have finished meanwhile.
+      async still(part) {
+        const replies = part.length ? await batch("idempotency:get", part.map(id)) : [];
+        const error = replies.find(reply => reply.code && reply.code !== "NOT_FOUND");
+        if (error) throw error;
+        return part.filter((record, at) => replies[at].record?.state !== record.state);
+      },
+      call: "idempotency:delete",
+      message: ({ reason }, record) => ({ ...id(record), attempt: record.attempt, reason }),
+      past: "deleted",
+      skipped: "changed meanwhile",
+    }),
+  ];
 }
 
 /** In these states the attempt died, and may have done its work. */
@@ -250,7 +278,7 @@ const once = {
   load: ({ name }) => get("idempotency", parted(name)),
   draw({ record }) {
     return [
-      h("p", { class: "lead" }, recordState(record)),
+      h("p", { class: "lead" }, state(...recordState(record))),
       record.state === "needs-reconcile"
         ? h("p", {}, "The worker died before it reported a result. Find out whether the work was done, and decide:")
         : null,
@@ -258,6 +286,7 @@ const once = {
       facts([
         ["Scope", record.scope],
         ["Note", record.note],
+        ["Decided by", record.decided_by === "" ? "someone without a login" : record.decided_by],
         ["Token", copied(record.attempt)],
         ["Attempt", record.attempt_no],
         ["First attempt", ago(record.first_seen_ms)],
@@ -291,24 +320,22 @@ const JOB_TONES = {
 };
 const JOB_WORDS = { leased: "running", backoff: "waiting for a retry", held: "waiting for its group" };
 
+const READY_MAX = 1_000;
+const ENDED = ["done", "dead", "cancelled"];
+
 const queue = {
   title: "Queue",
   async load(where) {
-    const { name, jobs: after = "", reason = "" } = where;
+    const { name, jobs: after } = where;
     const { queue } = await get("queues", { name });
     // The first choice stays, so that the buttons do not suddenly act on jobs in another state.
     where.tab ??= Number(queue.dead) ? "dead" : Number(queue.leased) ? "leased" : "ready";
     const state = where.tab;
-    const page = await list("jobs", { queue: name, state, after, limit: LIMIT, brief: true });
-    const jobs = page.jobs.filter(job => !reason || errors(job).some(text => text.includes(reason)));
-    return { queue, state, jobs, next: page.next };
+    const { rows, more } = await all("jobs", { queue: name, state, after, brief: true });
+    return { queue, state, rows, more };
   },
-  draw({ queue, state: shown, jobs, next }, where) {
+  draw({ queue, state: shown, rows, more }, where) {
     const { name } = queue;
-    const ids = jobs.map(job => job.id);
-    // Only the first page of jobs is here.
-    const isAll = jobs.length > 1 && jobs.length === Number(queue[shown]);
-    const these = `${isAll ? "all " : ""}${several(jobs.length, "job")}`;
     const pause = paused =>
       button(paused ? "Pause" : "Resume", {
         title: `${paused ? "Pause" : "Resume"} ${name}?`,
@@ -318,14 +345,13 @@ const queue = {
         message: () => ({ queue: name, settings: { paused } }),
         shell: command("queue configure", [paused ? "--pause" : "--resume"], [name]),
       });
-    const sweep = ["dead", "ready", "scheduled", "backoff", "held"].includes(shown) && jobs.length;
     return [
       h(
         "p",
         { class: "lead" },
         `${several(queue.ready, "job")} ready, ${count(queue.leased)} running, ${count(queue.dead)} dead. `,
         `${several(queue.receivers, "worker")} waiting. `,
-        stopped(queue),
+        stopped(queue) && state(...stopped(queue)),
       ),
       h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.tripped_ms))),
       tabs(
@@ -333,66 +359,87 @@ const queue = {
         STATES.map(name => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
         shown,
       ),
-      h(
-        "div",
-        { class: "buttons" },
-        shown === "dead" && jobs.length
-          ? button(`Retry ${these}`, {
-              title: `Retry ${several(jobs.length, "dead job")} of ${name}?`,
-              go: "Retry",
-              says: "Each job starts again with its first attempt.",
-              call: "queues:redrive",
-              message: () => ({ queue: name, ids }),
-              shell: command("queue redrive", [], [name, ...ids]),
-              done: retried,
-            })
-          : null,
-        sweep
-          ? button(`Delete ${these}`, {
-              title: `Delete ${several(jobs.length, `${shown} job`)} of ${name}?`,
-              go: "Delete",
-              harmful: true,
-              says: "This cannot be undone. Jobs that arrived meanwhile are not deleted.",
-              fields: { confirm: { label: "The name of the queue", hint: name } },
-              call: "queues:purge",
-              // A name may contain line breaks, which cannot be typed here.
-              message: ({ confirm }) => ({
-                queue: name,
-                confirm: confirm === name.replace(/[\r\n]/g, "") ? name : confirm,
-                states: [shown],
-                ids,
-              }),
-              done: ({ count: gone, skipped }) =>
-                Number(skipped)
-                  ? `${several(gone, "job")} deleted. ${count(skipped)} remain, because their keys still prevent duplicates.`
-                  : null,
-            })
-          : null,
-        shown === "dead" ? filter(where, "Only reasons that contain", "reason", "jobs") : null,
-      ),
-      table({
+      shown === "dead" ? filter(where, "Only reasons that contain", "reason", "jobs") : null,
+      sorted(where, {
         id: "jobs",
         label: "Jobs",
-        rows: jobs,
+        rows,
+        // The member only lists the first ready jobs, and cannot continue after them.
+        more: more || (rows.length === READY_MAX && shown === "ready" && queue.ready > READY_MAX),
+        page: shown !== "ready" && "jobs",
+        matches: job => !where.reason || errors(job).some(text => text.includes(where.reason)),
+        age: "age_ms",
+        actions: jobs => jobActions(jobs, queue, shown),
         key: job => job.id,
         columns: [
           ["Job", job => link("job", job.id)],
-          ["Age", job => since(job.age_ms)],
-          ["Attempt", job => job.attempt],
-          ["Payload", job => size(job.payload_size)],
+          ["Age", job => since(job.age_ms), null, "age_ms"],
+          counted("Attempt", "attempt"),
+          ["Payload", job => size(job.payload_size), null, "payload_size"],
           ["Worker or reason", job => job.worker || (errors(job)[0] ?? "")],
         ],
-        empty: where.reason
-          ? "No job on this page has this reason."
-          : where.jobs
-            ? EMPTY_PAGE
-            : `No job is ${JOB_WORDS[shown] ?? shown}.`,
+        empty: `No job is ${JOB_WORDS[shown] ?? shown}.`,
       }),
-      pages(where, next, "jobs"),
       shell(calling("queues:get", { name })),
     ];
   },
 };
+
+function jobActions(jobs, queue, shown) {
+  const { name } = queue;
+  const isAll = jobs.length > 1 && jobs.length === Number(queue[shown]);
+  const these = `${isAll ? "all " : ""}${several(jobs.length, "job")}`;
+  const act = (go, question) =>
+    bulk(
+      `${go} ${these}`,
+      jobs.map(job => job.id),
+      {
+        title: `${go} ${several(jobs.length, `${shown === "leased" ? "running" : shown} job`)} of ${name}?`,
+        go,
+        ...question,
+      },
+    );
+  return [
+    exporter(these, jobs, "jobs:get", ({ id }) => ({ id }), "its payload"),
+    shown === "dead" &&
+      act("Retry", {
+        says: "Each job starts again with its first attempt.",
+        call: "queues:redrive",
+        byIds: true,
+        message: (_, ids) => ({ queue: name, ids }),
+        shell: () => command("queue redrive", [], [name, ...jobs.map(job => job.id)]),
+        past: "retried",
+        skipped: "no longer dead, or a newer job has the same key",
+      }),
+    !ENDED.includes(shown) &&
+      act("Cancel", {
+        go: "Cancel jobs",
+        harmful: true,
+        says: "No worker will get them. If a job is running, its worker is asked to stop.",
+        fields: { reason: REASON },
+        call: "queues:cancel",
+        message: ({ reason }, id) => ({ id, reason }),
+        past: "cancelled or asked to stop",
+      }),
+    !["leased", "done", "cancelled"].includes(shown) &&
+      act("Delete", {
+        harmful: true,
+        says: "This cannot be undone. Jobs that arrived meanwhile are not deleted.",
+        fields: { confirm: { label: "The name of the queue", hint: name } },
+        call: "queues:purge",
+        byIds: true,
+        // A name may contain line breaks, which cannot be typed here.
+        message: ({ confirm }, ids) => ({
+          queue: name,
+          confirm: confirm === name.replace(/[\r\n]/g, "") ? name : confirm,
+          states: [shown],
+          ids,
+        }),
+        past: "deleted",
+        skipped: "changed meanwhile, or their keys still prevent duplicates",
+      }),
+  ];
+}
 
 /** The error of the last attempt, and the reason why the job ended. */
 const errors = job => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
@@ -410,7 +457,7 @@ const job = {
   title: "Job",
   load: ({ name }) => get("jobs", { id: name }),
   draw({ job }) {
-    const isOpen = !["done", "dead", "cancelled"].includes(job.state);
+    const isOpen = !ENDED.includes(job.state);
     return [
       h(
         "p",

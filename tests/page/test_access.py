@@ -276,6 +276,7 @@ def ask(page, button, **fields):
 def test_users_are_switched_on_with_the_page(member, browser, shot):
     """All steps from a member without users to access control, each with its command."""
     browser.expects("401")
+    browser.expects("404")  # The badges may still check the namespace that was just deleted.
     page = browser.open(member.url, "cluster?part=users")
     shown = page.locator("#list")
     expect(shown).to_contain_text("Access control is off")
@@ -314,12 +315,9 @@ def test_users_are_switched_on_with_the_page(member, browser, shot):
     expect(shown).to_contain_text("Access control is off")
 
 
-def test_who_knows_how_long_a_lease_lives(cluster, person):
-    """On other members, the details of a lock refer to the leader, and the list has no column for leases."""
+def test_every_member_knows_how_long_a_lease_lives(cluster, person):
     cluster.hold("leased")
-    leader = cluster.leader
-    other = next(member for member in cluster.members if member is not leader)
-    for member, known in ((leader, " left"), (other, f"known only to the leader, {leader.name}")):
+    for member in cluster.members:
         page = person.at(member.url, "locks?prefix=leased&kind=lock&name=leased")
-        expect(page.locator("#open")).to_contain_text(known)
-        expect(page.locator("#locks th", has_text="Lease")).to_have_count(int(member is leader))
+        expect(page.locator("#open")).to_contain_text(" left")
+        expect(page.locator("#locks tbody")).to_contain_text(" left")

@@ -3,6 +3,7 @@
 import urllib.parse
 
 import pytest
+from playwright.sync_api import expect
 
 import traffic
 from members import until
@@ -125,6 +126,13 @@ def dead_jobs_are_deleted(shop, name):
     yield thing("work", "queue", name) + "&tab=dead"
     queue = shop.call("queues:get", name=name)["queue"]
     assert (queue["dead"], queue["ready"]) == ("0", "1")
+
+
+@action("Cancel all 2 jobs", reason="the order is gone")
+def ready_jobs_are_cancelled(shop, name):
+    jobs = enqueue(shop, name, {"payload": "a"}, {"payload": "b"})
+    yield thing("work", "queue", name)
+    assert [state_of(shop, job) for job in jobs] == ["cancelled", "cancelled"]
 
 
 @action("Retry")
@@ -312,7 +320,9 @@ def session_is_ended(shop, name):
 def test_another_member_leads(cluster, person, shell):
     for way in ("button", "command"):
         leader = cluster.leader
-        page = person.at(leader.url, "cluster")
+        follower = next(member for member in cluster.members if member is not leader)
+        page = person.at(follower.url, "cluster")
+        expect(page.locator("#members tr", has_text=leader.name).get_by_role("button")).to_have_count(0)
         page.get_by_role("button", name="Make leader").first.click()
         if way == "button":
             page.locator("dialog button[type=submit]").click()
@@ -320,4 +330,4 @@ def test_another_member_leads(cluster, person, shell):
             shell(page.locator("dialog .shell").inner_text())
             page.get_by_role("button", name="Close").click()
         until(lambda: cluster.leader is not leader, "another member is the leader")
-        person.leave(leader.url)
+        person.leave(follower.url)

@@ -107,7 +107,7 @@ def test_a_key_that_is_held_down_does_not_answer_the_question(cluster, person):
     """The first key press opens the dialog, and the repeated ones would press its button."""
     cluster.put("held/down", "value")
     page = person.at(cluster.url, thing("data", "key", "held/down"))
-    page.get_by_role("button", name="Delete").focus()
+    page.get_by_role("button", name="Delete", exact=True).focus()
     for _ in range(5):
         page.keyboard.down("Enter")
     page.keyboard.up("Enter")
@@ -135,9 +135,15 @@ def test_a_lost_answer_is_asked_for_again(cluster, person):
     submit(page)
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("It is safe to try again")
     expect(page.locator("#field-quantity")).to_be_disabled()
+    # A retry that is turned away says nothing about the first try.
+    person.expects("503")
+    busy = {"code": "NO_QUORUM", "detail": "the others are away", "outcome": "not_applied", "retryable": True}
+    page.route("**/v1/pools:restock", lambda route: route.fulfill(status=503, json=busy), times=1)
+    submit(page)
+    expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("the others are away")
     submit(page)
     closed(page)
-    assert len(ids) == 2 and len(set(ids)) == 1
+    assert len(ids) == 3 and len(set(ids)) == 1
     assert cluster.call("pools:get", name="lost")["pool"]["capacity"] == "6"
 
 

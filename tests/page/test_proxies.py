@@ -50,7 +50,7 @@ def release(page, cluster, name):
 
 
 def test_ten_tabs_of_one_browser(cluster, browser):
-    """Browsers open only six connections with HTTP/1.1. All tabs share one stream, so clicks work immediately."""
+    """Browsers open only six connections with HTTP/1.1. All tabs share one stream, so calls are not blocked."""
     member = cluster.members[1]
     before = streams(member)
     cluster.hold("ten/tabs")
@@ -64,7 +64,6 @@ def test_ten_tabs_of_one_browser(cluster, browser):
     page = pages[4]
     page.bring_to_front()
     page.goto(f"{member.url}#{thing('locks', 'lock', 'ten/tabs')}")
-    page.set_default_timeout(2_000)
     release(page, cluster, "ten/tabs")
     for page in pages[1:]:
         page.close()

@@ -159,7 +159,7 @@ def test_large_dead_jobs(crowd, browser):
         began = time.monotonic()
         page.goto(f"{crowd.url}#{thing('work', 'queue', 'dead')}")
         # The browser only lays out visible rows, so scroll to the last one.
-        last = page.locator("#jobs tbody tr").nth(DEAD - 1).get_by_role("link")
+        last = page.locator("#jobs tbody tr").nth(min(DEAD, 200) - 1).get_by_role("link")
         last.scroll_into_view_if_needed()
         expect(last).to_be_in_viewport()
         return time.monotonic() - began

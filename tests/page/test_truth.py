@@ -177,11 +177,9 @@ def test_who_held_it_last_night(cluster, person, browser):
     cluster.call("locks:release", name="last/night", session=session, token=grant["token"])
     cluster.call("sessions:end", id=session)
     expect(page.locator("#open .lead")).to_have_text("This lock is free.")
-    # An open page remembers the name of the session. A new one only shows the process.
-    expect(page.locator("#open .lanes .who")).to_have_text("web-7 · report")
     later = browser.open(cluster.url, thing("locks", "lock", "last/night"))
-    expect(later.locator("#open .lanes .who")).to_have_text("web-7/412")
-    expect(later.locator("#lock-events tbody tr").first).to_contain_text("web-7/412")
+    expect(later.locator("#open .lanes .who")).to_have_text("web-7 · report")
+    expect(later.locator("#lock-events tbody tr").first).to_contain_text("web-7 · report")
 
 
 def test_those_who_wait_for_each_other(cluster, person):
@@ -219,7 +217,7 @@ def test_a_filter_that_hides_all_is_not_empty(cluster, person):
     dead_jobs(cluster, "hidden", "no mailbox", "no route")
     enqueue(cluster, "hidden", {"payload": "a"})
     page = person.at(cluster.url, thing("work", "queue", "hidden") + "&tab=dead&reason=fire")
-    expect(page.locator("#open")).to_contain_text("No job on this page has this reason.")
+    expect(page.locator("#open")).to_contain_text("Nothing matches the filters.")
     page.get_by_role("link", name="ready 1", exact=True).click()
     expect(page.locator("#jobs tbody tr")).to_have_count(1)
     cluster.call("counters:add", name="hidden", delta=1)
@@ -282,6 +280,7 @@ def test_a_new_member_says_what_to_try(member, browser):
     """They disappear after the first change of any kind."""
     page = browser.open(member.url)
     expect(page.locator("#list")).to_contain_text("This cluster is empty.")
+    expect(page.get_by_role("link", name="Take the tour")).to_have_attribute("href", "./tour/")
     member.call("counters:add", name="visits", delta=1)
     expect(page.locator("#list")).not_to_contain_text("This cluster is empty.")
     expect(page.locator("#headline h1")).to_have_text("All is well.")
@@ -315,6 +314,33 @@ def test_what_needs_somebody_comes_by_harm(member, browser):
     expect(needs.nth(1)).to_contain_text("2 of 2 instances critical")
 
 
+def test_a_lock_is_compared_with_its_earlier_holders(member, browser):
+    """Both locks have been held for an hour. That is only unusual for one of them."""
+    holder, waiter = (member.call("sessions:create", ttl_ms=600_000)["id"] for _ in range(2))
+    minutes = {"backup": 50, "report": 2}
+    for name in minutes:
+        grant = member.call("locks:acquire", name=name, session=holder)
+        member.call("locks:release", name=name, session=holder, token=grant["token"])
+        member.call("locks:acquire", name=name, session=holder)
+        member.wait("locks:acquire", name=name, session=waiter, forever=True)
+
+    def older(route):
+        answer = route.fetch()
+        message = answer.json()
+        for lock in message.get("locks") or [message["lock"]]:
+            lock["holders"][0]["held_ms"] = "3600000"
+            for event in lock["events"]:
+                event["after_ms"] = str(60_000 * minutes[lock["name"]])
+        route.fulfill(response=answer, json=message)
+
+    context = browser.context()
+    context.route(re.compile("/v1/locks[?:]"), older)
+    problems = browser.open(member.url).locator(".problems")
+    expect(problems).to_contain_text(re.compile("report for 1 h.*, usually up to 2 min"))
+    expect(problems).not_to_contain_text("backup")
+    context.unroute_all(behavior="ignoreErrors")
+
+
 def test_all_that_needs_somebody_is_counted(member, browser):
     """The page reports if there are too many things to check."""
     page = browser.open(member.url)
@@ -332,10 +358,6 @@ def test_all_that_needs_somebody_is_counted(member, browser):
     expect(page.locator("#headline")).to_contain_text("At least 12 things need attention.")
     page.unroute_all(behavior="ignoreErrors")
     expect(page.locator("#headline h1")).to_have_text("12 things need attention.")
-    for at in range(101):
-        member.call("idempotency:once", key=f"name={at}")
-    page.goto(f"{member.url}#work")
-    expect(page.locator("#list")).to_contain_text("Only the first ones are shown.")
 
 
 def test_few_of_many_need_somebody(member, browser):
@@ -385,10 +407,10 @@ def test_a_later_page_that_has_become_empty(cluster, person):
     ):
         page = person.at(cluster.url, place)
         part = page.locator("#open" if "kind=" in place else "#list")
-        expect(part).to_contain_text("This page is empty now.")
+        expect(part).to_contain_text("This part is empty.")
         expect(part).not_to_contain_text(nothing)
-        part.get_by_role("link", name="First page").click()
-        expect(part).not_to_contain_text("This page is empty now")
+        part.get_by_role("link", name="First part").click()
+        expect(part).not_to_contain_text("This part is empty")
 
 
 def test_an_address_is_one_that_programs_take(cluster, person):
