@@ -1327,7 +1327,7 @@ fn running(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
 
 fn needs_reconcile(key: &str, record: &IdempotencyRecord, now: LogTime) -> Rejection {
     let why = format!(
-        "attempt {} of `{key}` died and may have done its work: look whether it did, then decide with reconcile",
+        "attempt {} of `{key}` died and may have done its work: check whether it did, then decide with reconcile",
         record.number
     );
     let refusal = record.facts(Refusal::new(RefusalCode::NeedsReconcile, why), key, now);
