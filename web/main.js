@@ -92,6 +92,7 @@ class Pane {
     this.error = error;
     if (!error) this.data = data;
     this.draw();
+    menu();
     // The layout of a long table counts as part of the time.
     await new Promise(done => requestAnimationFrame(() => setTimeout(done)));
     if (turn !== this.turn) return;

@@ -143,7 +143,8 @@ function headline(problems, { failed, cut }) {
   const callers = `${several(status.waiters, "caller")} ${verb(status.waiters, "wait")}`;
   // These numbers include all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks}, ${callers}.` : "";
-  const says = down.length ? loss(down, all.length) : verdict(problems, failed, cut);
+  const full = status.alarms.includes("NOSPACE") && `${status.name} has no space left, and refuses most writes.`;
+  const says = full || (down.length ? loss(down, all.length) : verdict(problems, failed, cut));
   return [
     h("h1", { class: down.length || problems ? "wrong" : says === WELL && "done" }, says),
     h("p", { class: "quiet" }, members, counts),
@@ -209,6 +210,7 @@ function alarms() {
     ...access.full.map(name => `The namespace ${name} is full: changes that need more are refused`),
     ...status.members
       .filter(member => Number(member.disk_free_bytes ?? DISK_LOW) < DISK_LOW)
+      .filter(member => !texts.some(text => text.startsWith(`${member.name}: the disk`)))
       .map(member => `${member.name}: the disk is nearly full`),
   ];
 }
