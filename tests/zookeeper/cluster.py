@@ -109,7 +109,14 @@ class Cluster:
             await_answer(member.port)
 
     def leader(self):
-        return next(member for member in self if b"Mode: leader" in ask(member.port, b"srvr"))
+        """The running member that leads; waits for an election."""
+        until = time.monotonic() + 30
+        while time.monotonic() < until:
+            for member in self:
+                if member.running and b"Mode: leader" in ask(member.port, b"srvr"):
+                    return member
+            time.sleep(0.05)
+        raise TimeoutError("no member leads")
 
     def stop(self):
         for member in self.members:

@@ -197,6 +197,22 @@ def test_an_event_comes_after_the_answer_that_set_its_watch_and_before_the_chang
         thread.join()
 
 
+def test_a_member_of_three_is_never_standalone():
+    """Scripts that wait for a new cluster look at the mode."""
+    cluster, modes = Cluster(3), set()
+    try:
+        for member in cluster:
+            member.run()
+        deadline = time.monotonic() + 60
+        while b"Mode: leader" not in modes and time.monotonic() < deadline:
+            for member in cluster:
+                with contextlib.suppress(OSError):
+                    modes.update(line for line in ask(member.port, b"srvr").splitlines() if line.startswith(b"Mode"))
+    finally:
+        cluster.terminate()
+    assert modes - {b"Mode: follower"} == {b"Mode: leader"}
+
+
 def test_a_read_sees_the_writes_before_it_and_none_behind_it(start):
     client = Client(followers(start(3))[0])
     # Long answers interrupt a batch of reads.

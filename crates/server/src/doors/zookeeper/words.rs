@@ -51,7 +51,8 @@ async fn figures(word: &str, server: &ZooKeeper) -> Result<String, Failure> {
         return Ok(if word == "isro" { "null" } else { NOT_SERVING }.to_owned());
     }
     let mode = match status.role {
-        _ if status.members.len() <= 1 => "standalone",
+        // The table of members is still empty for a moment after the first election.
+        _ if status.voters.len() + status.learners.len() <= 1 => "standalone",
         Role::Leader => "leader",
         _ => "follower",
     };
