@@ -670,6 +670,23 @@ fn full_disks_let_members_change() {
 }
 
 #[test]
+fn a_new_leader_with_a_full_disk_refuses_what_it_queued_as_a_follower() {
+    let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
+    group.leader();
+    group.until("three are registered", |g| g.is_registered(3));
+    group.nodes.iter_mut().for_each(|node| node.disk.set_capacity(32 << 20));
+    group.pass(5 * REFRESH_MS);
+    let dead = group.leader();
+    group.crash(dead);
+    let others = group.others(dead);
+    let tickets: Vec<_> = others.iter().map(|id| group.member(*id).submit(put("k", b"v")).unwrap()).collect();
+    group.until("both are answered", |g| tickets.iter().all(|ticket| g.answers.contains_key(ticket)));
+    for ticket in &tickets {
+        assert!(matches!(group.answers[ticket], Answer::Refused(_)), "{:?}", group.answers[ticket]);
+    }
+}
+
+#[test]
 fn a_lagging_member_gets_a_snapshot_while_writes_go_on() {
     let mut group = Group::with(3, small_files);
     let leader = group.leader();

@@ -150,6 +150,9 @@ impl<D: Disk> Member<D> {
         let mut lead = Lead::new(term, stamp, away_ms, &self.clock);
         batches.iter().for_each(|batch| lead.note_registrations(batch));
         self.lead = Some(lead);
+        if self.disk_full() {
+            self.requests.refuse_growth(&mut self.outbox);
+        }
         // The previous leader had this much, and all of it will be committed. If its folder returns
         // with less, it is not the same.
         let (old, index) = self.following.leader_end;

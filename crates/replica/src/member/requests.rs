@@ -332,6 +332,14 @@ impl Requests {
         }
     }
 
+    /// For a new leader with a full disk. As a follower, it accepted requests without checking its
+    /// disk. Their callers try again, and then get the answer of a leader.
+    pub(super) fn refuse_growth(&mut self, outbox: &mut Outbox) {
+        for q in self.take_queued(|q| q.requester == Requester::Caller && !passes_full_disk(&q.txn)) {
+            self.refuse(q.number, Refusal::NoQuorum, outbox);
+        }
+    }
+
     fn take_queued(&mut self, goes: impl Fn(&Queued) -> bool) -> Vec<Queued> {
         if !self.queue.iter().any(&goes) {
             return Vec::new();
