@@ -6,15 +6,15 @@
 
 use std::fmt;
 use std::process::ExitCode;
-use std::sync::{Mutex, OnceLock};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use clap::ValueEnum;
 use jiff::Timestamp;
 use prost::{Message, Name};
-use prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, MessageDescriptor};
+use prost_reflect::{DynamicMessage, FieldDescriptor, MessageDescriptor};
 use serde_json::Value;
-use tenure_server::json::Json;
+use tenure_server::json::{self, Shape, descriptors};
 use unicode_width::UnicodeWidthStr as _;
 
 use crate::common::{Done, Failure, escaped, exit, locked, print_raw, readable};
@@ -277,25 +277,12 @@ pub(crate) fn document_of(kind: &MessageDescriptor, pages: &[Vec<u8>]) -> Result
     {
         whole.clear_field(&next);
     }
-    serde_json::to_value(Json(&whole)).map_err(|error| unreadable(&error))
+    json::to_value(Shape::named(kind.full_name()), &whole.encode_to_vec()).ok_or_else(|| unreadable(&"it is not valid"))
 }
 
 fn descriptor<A: Name>() -> Result<MessageDescriptor, Failure> {
     let name = A::full_name();
-    descriptors()?.get_message_by_name(&name).ok_or_else(|| unreadable(&format!("no message {name}")))
-}
-
-/// The description of the API.
-pub(crate) fn descriptors() -> Result<&'static DescriptorPool, Failure> {
-    static POOL: OnceLock<DescriptorPool> = OnceLock::new();
-    let pool = match POOL.get() {
-        Some(pool) => pool,
-        None => {
-            let pool = DescriptorPool::decode(tenure_wire::DESCRIPTORS).map_err(|error| unreadable(&error))?;
-            POOL.get_or_init(|| pool)
-        }
-    };
-    Ok(pool)
+    descriptors().get_message_by_name(&name).ok_or_else(|| unreadable(&format!("no message {name}")))
 }
 
 fn unreadable(error: &dyn fmt::Display) -> Failure {

@@ -8,11 +8,11 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Args;
-use prost::Message as _;
 use prost_reflect::{DescriptorPool, MethodDescriptor};
 use serde_json::{Value, json};
+use tenure_server::json::{self, Shape};
 
-use crate::answers::{descriptors, document_of, print_table, show_all, show_document, show_json};
+use crate::answers::{document_of, print_table, show_all, show_document, show_json};
 use crate::common::{Common, Done, Failure, exit, payload, print_failure, quoted, read_file};
 use crate::connection::again;
 
@@ -42,14 +42,14 @@ struct Call {
 }
 
 /// All calls of the native API that have one answer, sorted by name.
-fn calls() -> Result<Vec<Call>, Failure> {
-    let pool = descriptors()?;
+fn calls() -> Vec<Call> {
+    let pool = json::descriptors();
     let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
     let methods = methods.filter(|method| !method.is_server_streaming() && !method.is_client_streaming());
     let mut calls: Vec<Call> =
         methods.filter_map(|method| Some(Call { name: name_of(pool, &method)?, method })).collect();
     calls.sort_by(|a, b| a.name.cmp(&b.name));
-    Ok(calls)
+    calls
 }
 
 /// The part of its HTTP path after `/v1/`. A path with a variable, such as `/v1/users/{name=**}`,
@@ -77,7 +77,7 @@ pub(crate) fn command(name: &str, request: &Value) -> String {
 
 pub(crate) async fn run(common: &Common, args: CallArgs) -> Done {
     let Some(name) = args.name else {
-        let calls = calls()?;
+        let calls = calls();
         let all = calls.iter().map(|call| json!({ "call": call.name, "request": call.method.input().name() }));
         let rows = calls.iter().map(|call| row![call.name, call.method.input().name()]);
         return show_all("call", &all.collect::<Vec<_>>(), || print_table("CALL, REQUEST", rows));
@@ -87,19 +87,19 @@ pub(crate) async fn run(common: &Common, args: CallArgs) -> Done {
 
 /// Makes a call with a request in JSON. Returns the answer of the HTTP API.
 async fn make(common: &Common, name: &str, request: &[u8]) -> Result<Value, Failure> {
-    let calls = calls()?;
+    let calls = calls();
     let Call { method, .. } = calls.iter().find(|call| call.name == name).ok_or_else(|| {
         let similar = calls.iter().map(|call| (strsim::jaro(&call.name, name), &*call.name));
         let best = similar.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(likeness, _)| *likeness > 0.8);
         let hint = best.map_or("`tenure call` lists them".to_owned(), |(_, best)| format!("did you mean `{best}`?"));
         Failure::usage(format!("unknown call `{name}`")).hint(hint)
     })?;
-    let request = tenure_server::json::read(method.input(), request)
-        .map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
+    let shape = Shape::named(method.input().full_name());
+    let request =
+        json::read(shape, request).map_err(|error| Failure::usage(format!("invalid request for {name}: {error}")))?;
     let changes = method.input().get_field(REQUEST_FIELD).is_some();
     let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
-    let wait = request.get_field_by_name("wait_ms").and_then(|wait| wait.as_u64()).unwrap_or(0);
-    let (client, wait, request) = (common.client()?, Duration::from_millis(wait), request.encode_to_vec());
+    let (client, wait) = (common.client()?, Duration::from_millis(shape.number(&request, "wait_ms").unwrap_or(0)));
     // `leak` is fine, because the program makes only one call.
     let reply = client.call_encoded(path.leak(), &request, changes, wait).await?;
     document_of(&method.output(), &[reply.to_vec()])

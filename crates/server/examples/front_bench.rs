@@ -216,7 +216,7 @@ fn measure(stack: &'static str, mode: &str, threads: &str, hold: Duration, conne
             tokio::select! { () = serve_hyper(listener, router) => {}, _ = stopped => {} }
             return;
         }
-        let front = Front::new(router, Arc::new(NoHealth), config).unwrap();
+        let front = Front::new(router, Arc::new(NoHealth), config);
         front
             .serve(listener, async {
                 let _ = stopped.await;

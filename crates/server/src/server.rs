@@ -162,7 +162,7 @@ impl Server {
         tasks.push(tokio::spawn(majority::watch_leader(own.clone())));
         tasks.push(tokio::spawn(certs::ends::watch(certificates_of_operator(&config))));
         let zookeeper = zookeeper_listener(&config)?;
-        let front = front(&config, &own_peer, tls, &context, audit.as_ref())?;
+        let front = front(&config, &own_peer, tls, &context, audit.as_ref());
         let (services, pages) = (front.clone(), front.pages());
         let clients = std::iter::once(listener).chain(more).map(|listener| (front.clone(), listener));
         let mut all: Vec<_> =
@@ -321,7 +321,7 @@ fn front(
     tls: Option<Arc<DoorTls>>,
     context: &Context,
     audit: Option<&Arc<Audit>>,
-) -> Result<Front, StartError> {
+) -> Front {
     let mut router = Router::new();
     etcd::mount(&mut router, context);
     native::mount(&mut router, context);
@@ -335,7 +335,7 @@ fn front(
         ..config.front.clone()
     };
     let health = context.clone().into_member();
-    Ok(Front::with_tls(router, Arc::new(health), front, tls)?)
+    Front::with_tls(router, Arc::new(health), front, tls)
 }
 
 /// The port for ZooKeeper's clients, if there is one.

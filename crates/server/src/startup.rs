@@ -13,7 +13,6 @@ use crate::config::{
 };
 use crate::core::applying::Stuck;
 use crate::core::disk_fs::{FolderError, FsDisk};
-use crate::doors::http::FrontError;
 use crate::limits::probe_targets::Targets;
 use crate::peers::join_token::JoinToken;
 use crate::{reach, sites};
@@ -53,8 +52,6 @@ pub enum StartError {
     Member(#[from] tenure_replica::OpenError),
     #[error(transparent)]
     Stuck(#[from] Stuck),
-    #[error(transparent)]
-    Front(#[from] FrontError),
     #[error("the system gives no random numbers: {0}")]
     Random(getrandom::Error),
     #[error("cannot write the administrator's token to the data folder: {0}")]

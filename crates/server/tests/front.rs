@@ -227,7 +227,7 @@ async fn start() -> Running {
 
 async fn start_with(config: FrontConfig, ready: bool) -> Running {
     let seen = Arc::new(Seen::default());
-    let front = Front::new(services(&seen), Arc::new(FakeHealth { ready }), config).unwrap();
+    let front = Front::new(services(&seen), Arc::new(FakeHealth { ready }), config);
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     let (stop, stopped) = oneshot::channel();

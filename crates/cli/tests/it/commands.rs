@@ -125,7 +125,7 @@ fn a_wrong_call_is_explained_and_a_refused_one_has_its_exit_code() {
     for (call, request, code, words) in [
         ("queues:recieve", "{}", 64, "did you mean `queues:receive`?"),
         ("nonsense", "{}", 64, "`tenure call` lists them"),
-        ("queues:receive", r#"{"queue":"q"}"#, 64, "'queue'"),
+        ("queues:receive", r#"{"queue":"q"}"#, 64, "unknown field `queue`"),
         ("queues:receive", r#"{"queues":"#, 64, "queues:receive"),
         ("counters:add", r#"{"name":"seats","delta":5,"max":3}"#, 10, "its max of 3"),
         ("locks:release", r#"{"name":"l","session":1,"token":7}"#, 12, "lock `l`"),

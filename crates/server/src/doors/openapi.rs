@@ -1,7 +1,7 @@
 //! `/openapi.json`: describes the native API as an OpenAPI 3.1 document.
 //!
 //! The document is generated from the descriptors that also serve the API, and its descriptions
-//! come from the proto files. The types follow `json.rs`: 64-bit numbers are strings, and bytes are
+//! come from the proto files. The types follow `json`: 64-bit numbers are strings, and bytes are
 //! base64.
 //!
 //! Requests may leave out fields that answers always have. So a message that is used for both has
@@ -230,7 +230,7 @@ impl<'p> Schemas<'p> {
     }
 
     fn message(&mut self, kind: &MessageDescriptor, way: Way) -> Value {
-        if json::is_error(kind) {
+        if kind.full_name() == json::ERROR {
             return reference("Problem");
         }
         let mut name = short(kind.full_name());

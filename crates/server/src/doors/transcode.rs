@@ -1,37 +1,33 @@
 //! JSON over HTTP: `/v3/*` like etcd's gateway, and `/v1/*` for the native API.
 //!
 //! A JSON call runs the same method as a gRPC call. The paths come from the `google.api.http`
-//! annotations in the descriptors, and `prost-reflect` maps proto3 to JSON. Bodies have the same
-//! limits as gRPC messages, in size and in time.
+//! annotations in the descriptors, and `json` converts the messages. Bodies have the same limits as
+//! gRPC messages, in size and in time.
 //!
 //! - `/v3` behaves like etcd 3.7: it ignores unknown fields, returns errors as `{"code","message"}`
 //!   and streams as one JSON object per line.
 //! - `/v1` is strict: it refuses unknown and duplicate fields, and a body or parameters that the
-//!   call does not use. Errors are problem+json with facts. `json.rs` describes the answers.
+//!   call does not use. Errors are problem+json with facts. `json` describes the answers.
 //!
 //! The order of fields and the whitespace may change: compare parsed JSON.
 
 use std::borrow::Cow;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method as Verb, Request, Response, StatusCode};
 use prost::Message as _;
-use prost_reflect::{
-    DescriptorPool, DynamicMessage, MessageDescriptor, MethodDescriptor, ReflectMessage, SerializeOptions, Value,
-};
-use serde::Serialize as _;
+use prost_reflect::{DynamicMessage, MethodDescriptor, ReflectMessage, Value};
 
 use self::batch::BatchCall;
-use self::problem::{problem_response, problem_response_as};
+use self::problem::{invalid_body, problem_response, problem_response_as};
 use self::stream::{Requests, stream_response};
 use crate::call::{Answer, Call, Code, Face, Method, Status, UnaryFn, hold_arriving, too_slow, unanswered};
+use crate::doors::http::App;
 use crate::doors::http::body::{Body, full, percent_decode, read_whole};
-use crate::doors::http::{App, FrontError};
-use crate::doors::json::{self, Json};
+use crate::doors::json::{self, Shape};
 use crate::front::Peer;
 use crate::limits::account::{self, Held, Share};
 use crate::limits::apart::{LARGE_BYTES, apart};
@@ -48,6 +44,8 @@ mod stream;
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
 const LAST_EVENT_ID: HeaderName = HeaderName::from_static("last-event-id");
 const IDEMPOTENT_REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
+/// The headers that set a field of the request.
+static FIELD_HEADERS: [HeaderName; 4] = [IDEMPOTENCY_KEY, LAST_EVENT_ID, header::IF_MATCH, header::IF_NONE_MATCH];
 
 /// Calls that assign a piece of work to one of several callers, and the field with its name.
 const GIVE_WORK: &[(&str, &str)] =
@@ -77,9 +75,18 @@ pub(crate) struct Rule {
     /// True if the body is the request message. Otherwise its fields are in the query.
     pub(crate) has_body: bool,
     pub(crate) method: MethodDescriptor,
+    input: &'static Shape,
+    output: &'static Shape,
     /// The path of the method in the router.
     pub(crate) grpc_path: String,
     face: Face,
+}
+
+impl Rule {
+    /// Every change of the native API has a request id.
+    fn is_read(&self) -> bool {
+        !self.input.has("request")
+    }
 }
 
 enum Found<'t> {
@@ -90,10 +97,9 @@ enum Found<'t> {
 }
 
 impl Transcoder {
-    pub(crate) fn new(descriptors: &[u8]) -> Result<Self, FrontError> {
-        let pool = DescriptorPool::decode(descriptors).map_err(|error| FrontError::Descriptors(error.to_string()))?;
-        let mut transcoder = Self::default();
-        let Some(http) = pool.get_extension_by_name("google.api.http") else { return Ok(transcoder) };
+    pub(crate) fn new() -> Self {
+        let (pool, mut transcoder) = (json::descriptors(), Self::default());
+        let http = pool.get_extension_by_name("google.api.http").expect("the proto files import it");
         for method in pool.services().flat_map(|service| service.methods().collect::<Vec<_>>()) {
             let path = format!("/{}/{}", method.parent_service().full_name(), method.name());
             let options = method.options();
@@ -110,7 +116,7 @@ impl Transcoder {
                 }
             }
         }
-        Ok(transcoder)
+        transcoder
     }
 
     fn add(&mut self, method: &MethodDescriptor, path: &str, rule: &DynamicMessage) {
@@ -135,6 +141,8 @@ impl Transcoder {
             template,
             has_body: text("body") == "*",
             method: method.clone(),
+            input: Shape::named(method.input().full_name()),
+            output: Shape::named(method.output().full_name()),
             grpc_path: path.to_owned(),
             face,
         });
@@ -330,11 +338,9 @@ async fn run(
     }
     let max = app.config.message_bytes_max_of(&rule.grpc_path);
     let mut held = None;
-    let timeout = app.config.request_timeout;
-    let Ok(body) = tokio::time::timeout(timeout, read_body(body, max, &call.share, &mut held)).await else {
-        return Ok(incomplete(rule.face, timeout));
+    let Some(body) = read_body(app, body, max * JSON_FACTOR, &call.share, &mut held).await? else {
+        return Ok(incomplete(app, rule.face));
     };
-    let body = body?;
     let read = || request_message(rule, &variables, head.uri.query(), &call.metadata, &body);
     let message = if body.len() > LARGE { reading::in_turn(read).await? } else { read()? };
     drop(body);
@@ -363,11 +369,10 @@ async fn run_batch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Result
         return Err(Status::invalid_argument(format!("a batch cannot have `{name}`: set it in the body of each call")));
     }
     let call = Call { gathers: true, ..call_of(Face::NativeJson, head.headers, peer)? };
-    let (mut held, timeout, max) = (None, app.config.request_timeout, batch::BODY_BYTES_MAX);
-    let Ok(text) = tokio::time::timeout(timeout, read_whole(body, max, &call.share, &mut held)).await else {
-        return Ok(incomplete(Face::NativeJson, timeout));
+    let mut held = None;
+    let Some(text) = read_body(app, body, batch::BODY_BYTES_MAX, &call.share, &mut held).await? else {
+        return Ok(incomplete(app, Face::NativeJson));
     };
-    let text = text?.map_err(|len| too_large(len, max))?;
     hold_arriving(&mut held, &call.share, text.len())?;
     let parse = || batch::parse(&text);
     let calls = if text.len() > LARGE { reading::in_turn(parse).await? } else { parse()? };
@@ -395,13 +400,12 @@ async fn run_in_batch(app: &Arc<App>, one: BatchCall<'_>, mut call: Call) -> Res
     }
     let body = one.body.map_or("", |body| body.get());
     let message = native_request(rule, &variables, query, &call.metadata, body.as_bytes())?;
-    let Some(Method::Unary(method)) = app.router.find(&rule.grpc_path).filter(|_| !batch::may_wait(&message)) else {
+    let may_wait = batch::may_wait(rule.input, &message);
+    let Some(Method::Unary(method)) = app.router.find(&rule.grpc_path).filter(|_| !may_wait) else {
         return Err(Status::invalid_argument("a batch cannot have a stream or a call that may wait: send it alone"));
     };
-    let is_read = message.descriptor().get_field_by_name("request").is_none();
-    let message = Bytes::from(message.encode_to_vec());
     check_size(message.len(), app.config.message_bytes_max_of(&rule.grpc_path))?;
-    Ok((unary(app, rule, method, call, message).await?, is_read))
+    Ok((unary(app, rule, method, call, message).await?, rule.is_read()))
 }
 
 fn call_of(face: Face, metadata: HeaderMap, peer: Peer) -> Result<Call, Status> {
@@ -410,18 +414,23 @@ fn call_of(face: Face, metadata: HeaderMap, peer: Peer) -> Result<Call, Status> 
     Ok(Call { face, metadata, peer: Some(address), certified, share, audited: None, deadline, gathers: false })
 }
 
+/// `None` if the body did not arrive in time.
 async fn read_body(
+    app: &App,
     body: Body,
-    message_bytes_max: usize,
+    max: usize,
     share: &Arc<Share>,
     held: &mut Option<Held>,
-) -> Result<Bytes, Status> {
-    let max = message_bytes_max * JSON_FACTOR;
-    read_whole(body, max, share, held).await?.map_err(|len| too_large(len, max))
+) -> Result<Option<Bytes>, Status> {
+    match tokio::time::timeout(app.config.request_timeout, read_whole(body, max, share, held)).await {
+        Ok(body) => body?.map(Some).map_err(|len| too_large(len, max)),
+        Err(_) => Ok(None),
+    }
 }
 
 /// The response to a request that did not arrive in time.
-fn incomplete(face: Face, timeout: Duration) -> Response<Body> {
+fn incomplete(app: &App, face: Face) -> Response<Body> {
+    let timeout = app.config.request_timeout;
     let mut response = match face {
         Face::NativeJson => problem_response_as(&too_slow(timeout), 0, Some(StatusCode::REQUEST_TIMEOUT)),
         _ => error_response(face, &too_slow(timeout)),
@@ -446,11 +455,10 @@ fn request_message(
     headers: &HeaderMap,
     body: &[u8],
 ) -> Result<Bytes, Status> {
-    let message = match rule.face {
-        Face::EtcdJson => etcd_json::whole_message(&rule.method.input(), body)?,
-        _ => native_request(rule, variables, query, headers, body)?,
-    };
-    Ok(message.encode_to_vec().into())
+    match rule.face {
+        Face::EtcdJson => Ok(etcd_json::whole_message(&rule.method.input(), body)?.encode_to_vec().into()),
+        _ => native_request(rule, variables, query, headers, body),
+    }
 }
 
 fn native_request(
@@ -459,10 +467,14 @@ fn native_request(
     query: Option<&str>,
     headers: &HeaderMap,
     body: &[u8],
-) -> Result<DynamicMessage, Status> {
+) -> Result<Bytes, Status> {
     let mut message = if rule.has_body {
         fields::no_query(query)?;
-        native_message(rule.method.input(), body)?
+        let message = if is_blank(body) { Vec::new() } else { json::read(rule.input, body).map_err(invalid_body)? };
+        if variables.is_empty() && !headers.keys().any(|name| FIELD_HEADERS.contains(name)) {
+            return Ok(message.into());
+        }
+        DynamicMessage::decode(rule.method.input(), Bytes::from(message)).map_err(invalid_body)?
     } else if is_blank(body) {
         fields::from_query(rule.method.input(), query)?
     } else {
@@ -473,20 +485,12 @@ fn native_request(
     }
     idempotency_key(&mut message, headers)?;
     last_event_id(&mut message, headers)?;
-    conditions::expect(&mut message, headers)?;
-    Ok(message)
+    conditions::expect(rule, &mut message, headers)?;
+    Ok(message.encode_to_vec().into())
 }
 
 fn is_blank(body: &[u8]) -> bool {
     body.iter().all(u8::is_ascii_whitespace)
-}
-
-/// Reads the body as one message. An empty body is the empty message.
-fn native_message(kind: MessageDescriptor, body: &[u8]) -> Result<DynamicMessage, Status> {
-    if is_blank(body) {
-        return Ok(DynamicMessage::new(kind));
-    }
-    json::read(kind, body).map_err(|error| Status::invalid_argument(format!("the body is not valid: {error}")))
 }
 
 /// Uses the header `Idempotency-Key` as the request id, if the message has one.
@@ -564,15 +568,15 @@ async fn unary(
     }
     let answer = match answer? {
         Answer::Whole(message) => message,
-        Answer::Long(answer) => return long::response(&rule.method.output(), answer),
+        Answer::Long(answer) => return long::response(rule, answer),
     };
-    let (text, message) = if answer.len() < LARGE_BYTES {
-        to_json(&rule.method.output(), &answer)?
+    let text = if answer.len() < LARGE_BYTES {
+        to_json(rule.output, &answer)?
     } else {
-        let kind = rule.method.output();
-        Box::pin(apart(move || to_json(&kind, &answer))).await.ok_or_else(unanswered)??
+        let (shape, answer) = (rule.output, answer.clone());
+        Box::pin(apart(move || to_json(shape, &answer))).await.ok_or_else(unanswered)??
     };
-    let etag = if rule.face == Face::NativeJson { conditions::etag(rule, &message) } else { None };
+    let etag = if rule.face == Face::NativeJson { conditions::etag(rule, &answer) } else { None };
     if let Some(etag) = etag
         && rule.verb == Verb::GET
         && conditional.is_some_and(|headers| conditions::is_known(etag, &headers))
@@ -584,7 +588,7 @@ async fn unary(
     if let Some(etag) = etag {
         headers.insert(header::ETAG, conditions::written(etag));
     }
-    if rule.face == Face::NativeJson && is_replayed(&message) {
+    if rule.face == Face::NativeJson && rule.output.number(&answer, "header.replayed") == Some(1) {
         headers.insert(IDEMPOTENT_REPLAYED, HeaderValue::from_static("true"));
     }
     Ok(response)
@@ -608,26 +612,8 @@ async fn within<T>(
     }
 }
 
-/// Writes an answer as JSON with the field names of the proto files. etcd leaves out fields that
-/// are 0, `false` or empty. The native API does not.
-fn to_json(kind: &MessageDescriptor, message: &[u8]) -> Result<(Vec<u8>, DynamicMessage), Status> {
-    let failed =
-        |error: &dyn std::fmt::Display| Status::internal(format!("the answer cannot be written as JSON: {error}"));
-    let message = DynamicMessage::decode(kind.clone(), message).map_err(|error| failed(&error))?;
-    let mut writer = serde_json::Serializer::new(Vec::with_capacity(512));
-    let written = match kind.package_name() {
-        "tenure.v1" => Json(&message).serialize(&mut writer),
-        _ => message.serialize_with_options(&mut writer, &SerializeOptions::new().use_proto_field_name(true)),
-    };
-    written.map_err(|error| failed(&error))?;
-    Ok((writer.into_inner(), message))
-}
-
-fn is_replayed(message: &DynamicMessage) -> bool {
-    message
-        .get_field_by_name("header")
-        .and_then(|header| header.as_message()?.get_field_by_name("replayed")?.as_bool())
-        .unwrap_or(false)
+fn to_json(shape: &Shape, answer: &[u8]) -> Result<Vec<u8>, Status> {
+    json::write(shape, answer).ok_or_else(|| Status::internal("the answer cannot be written as JSON"))
 }
 
 fn error_response(face: Face, status: &Status) -> Response<Body> {

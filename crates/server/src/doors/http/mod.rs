@@ -55,15 +55,6 @@ impl FrontConfig {
     }
 }
 
-/// Why the front could not be created: parts of the program do not fit together.
-#[derive(Debug, thiserror::Error)]
-pub enum FrontError {
-    #[error("the descriptors of the protocol cannot be read: {0}")]
-    Descriptors(String),
-    #[error("gRPC reflection cannot be set up: {0}")]
-    Reflection(String),
-}
-
 /// The services, ready to be served on listeners.
 #[derive(Clone)]
 pub struct Front {
@@ -92,9 +83,7 @@ pub(crate) struct App {
 }
 
 impl Front {
-    /// Fails only if parts of the program do not fit together. Tests check the parts that are
-    /// created later.
-    pub fn new(router: Router, health: Arc<dyn Health>, config: FrontConfig) -> Result<Self, FrontError> {
+    pub fn new(router: Router, health: Arc<dyn Health>, config: FrontConfig) -> Self {
         Self::with_tls(router, health, config, None)
     }
 
@@ -103,10 +92,7 @@ impl Front {
         health: Arc<dyn Health>,
         config: FrontConfig,
         tls: Option<Arc<DoorTls>>,
-    ) -> Result<Self, FrontError> {
-        if tenure_wire::DESCRIPTORS.is_empty() {
-            return Err(FrontError::Descriptors("there are none".to_owned()));
-        }
+    ) -> Self {
         let calls = router.paths().map(|path| (path, CallFigures::default())).collect();
         let app = App {
             transcoder: OnceLock::new(),
@@ -122,7 +108,7 @@ impl Front {
             consul: OnceLock::new(),
             is_for_consul: false,
         };
-        Ok(Self { app: Arc::new(app) })
+        Self { app: Arc::new(app) }
     }
 
     /// Serves only the pages, for a separate monitoring port.
@@ -250,12 +236,7 @@ impl CallFigures {
 
 impl App {
     pub(crate) fn transcoder(&self) -> &Transcoder {
-        self.transcoder.get_or_init(|| {
-            Transcoder::new(tenure_wire::DESCRIPTORS).unwrap_or_else(|error| {
-                tracing::error!(%error, "JSON calls are not served");
-                Transcoder::default()
-            })
-        })
+        self.transcoder.get_or_init(Transcoder::new)
     }
 
     /// The services that are generated code, by name: reflection and health.

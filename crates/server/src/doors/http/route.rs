@@ -12,7 +12,7 @@ use http_body::Body as _;
 use http_body_util::BodyExt;
 
 use super::body::{Body, full, plain};
-use super::{App, FrontError, grpc};
+use super::{App, grpc};
 use crate::call::{Code, Status};
 use crate::doors::consul::{self, AGENT_HEADER, Consul};
 use crate::front::{Barred, Peer};
@@ -28,17 +28,16 @@ pub(super) fn is_generated(path: &str) -> bool {
 }
 
 /// Reflection in both versions, and health. They are rarely called, so they use the general stack.
-pub(super) fn tower_services() -> Result<HashMap<&'static str, TowerCall>, FrontError> {
+pub(super) fn tower_services() -> Result<HashMap<&'static str, TowerCall>, tonic_reflection::server::Error> {
     let builder = || {
         tonic_reflection::server::Builder::configure()
             // The encoded bytes, because the decoded set has lost the HTTP annotations.
             .register_encoded_file_descriptor_set(tenure_wire::DESCRIPTORS)
             .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
     };
-    let broken = |error: tonic_reflection::server::Error| FrontError::Reflection(error.to_string());
     let mut services = HashMap::new();
-    services.insert("grpc.reflection.v1.ServerReflection", mount(builder().build_v1().map_err(broken)?));
-    services.insert("grpc.reflection.v1alpha.ServerReflection", mount(builder().build_v1alpha().map_err(broken)?));
+    services.insert("grpc.reflection.v1.ServerReflection", mount(builder().build_v1()?));
+    services.insert("grpc.reflection.v1alpha.ServerReflection", mount(builder().build_v1alpha()?));
     // A new reporter says SERVING for the server as a whole (the empty name), which load balancers
     // ask for.
     let (_, health) = tonic_health::server::health_reporter();

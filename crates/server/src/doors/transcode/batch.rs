@@ -14,13 +14,13 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use http::{Response, StatusCode};
 use http_body_util::BodyExt as _;
-use prost_reflect::{DynamicMessage, ReflectMessage as _};
 use serde::Deserialize;
 use serde_json::value::RawValue;
 
-use super::problem::problem_response;
+use super::problem::{invalid_body, problem_response};
 use crate::call::{Code, Status};
 use crate::doors::http::body::Body;
+use crate::doors::json::Shape;
 use crate::limits::account::{Held, SMALL, Share, What};
 
 pub(crate) const PATH: &str = "/v1/batch";
@@ -55,8 +55,7 @@ struct BatchAnswer {
 }
 
 pub(super) fn parse(text: &[u8]) -> Result<Vec<BatchCall<'_>>, Status> {
-    let invalid = |error| Status::invalid_argument(format!("the body is not valid: {error}"));
-    let Batch { calls } = serde_json::from_slice(text).map_err(invalid)?;
+    let Batch { calls } = serde_json::from_slice(text).map_err(invalid_body)?;
     if !(1..=CALLS_MAX).contains(&calls.len()) {
         return Err(Status::invalid_argument(format!("`calls` must have 1 to {CALLS_MAX} calls")));
     }
@@ -103,12 +102,12 @@ fn reserve(
     Ok(Some(held))
 }
 
-pub(super) fn may_wait(message: &DynamicMessage) -> bool {
-    let is_forever = message.get_field_by_name("forever").is_some_and(|forever| forever.as_bool() == Some(true));
-    let is_limited = message.get_field_by_name("wait_ms").is_some_and(|wait| wait.as_u64() != Some(0));
-    // A poll waits by default.
-    let is_poll = message.descriptor().name() == "WatchPollRequest" && !message.has_field_by_name("wait_ms");
-    is_forever || is_limited || is_poll
+pub(super) fn may_wait(shape: &Shape, message: &[u8]) -> bool {
+    match shape.number(message, "wait_ms") {
+        Some(wait_ms) => wait_ms > 0,
+        // A poll waits by default.
+        None => shape.number(message, "forever") == Some(1) || shape.name == "tenure.v1.WatchPollRequest",
+    }
 }
 
 async fn whole(response: Response<Body>) -> BatchAnswer {

@@ -32,9 +32,8 @@ enum Tags {
 
 /// Turns the condition of a change into its `expect` or `expect_version`. The condition of a read
 /// is compared with its answer later.
-pub(super) fn expect(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
-    let is_read = message.descriptor().get_field_by_name("request").is_none();
-    if is_read && !headers.contains_key(header::IF_MATCH) {
+pub(super) fn expect(rule: &Rule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
+    if rule.is_read() && !headers.contains_key(header::IF_MATCH) {
         // `is_known` checks `If-None-Match`.
         return Ok(());
     }
@@ -116,18 +115,15 @@ fn number(tag: &str) -> Option<u64> {
 }
 
 /// The tag of the record or version in an answer, or of what the call has changed.
-pub(super) fn etag(rule: &Rule, answer: &DynamicMessage) -> Option<u64> {
-    let number = |message: &str, field: &str| {
-        let message = answer.get_field_by_name(message)?;
-        message.as_message()?.get_field_by_name(field)?.as_u64()
+pub(super) fn etag(rule: &Rule, answer: &[u8]) -> Option<u64> {
+    let path = match &*rule.output.name {
+        "tenure.v1.PutReply" => "header.revision",
+        "tenure.v1.ConfigGetReply" => "version.version",
+        "tenure.v1.ConfigChangeReply" => "current_version",
+        _ if rule.verb == Method::GET => "record.mod_revision",
+        _ => return None,
     };
-    let tag = match answer.descriptor().full_name() {
-        "tenure.v1.PutReply" => number("header", "revision"),
-        "tenure.v1.ConfigGetReply" => number("version", "version"),
-        "tenure.v1.ConfigChangeReply" => answer.get_field_by_name("current_version")?.as_u64(),
-        _ if rule.verb == Method::GET => number("record", "mod_revision"),
-        _ => None,
-    };
+    let tag = rule.output.number(answer, path);
     tag.filter(|&number| number > 0)
 }
 

@@ -4,7 +4,7 @@
 //!
 //! There are two passes, as in the gateway. The first one finds the end of the value and checks its
 //! syntax. The second one reads the fields, and its errors have a line and a column. This parser
-//! only exists for these texts: the native API uses a library.
+//! only exists for these texts: the native API uses `serde_json`.
 //!
 //! Maps and floating-point numbers are not supported, because the etcd protocol has none.
 
@@ -13,9 +13,8 @@ use std::collections::BTreeSet;
 use bytes::BytesMut;
 use prost_reflect::{DynamicMessage, FieldDescriptor, Kind, MessageDescriptor, ReflectMessage, Value};
 
-use super::fields::base64;
 use crate::call::Status;
-use crate::doors::json::Values;
+use crate::doors::json::{Values, base64};
 use crate::limits::reading::{LARGE, aside};
 
 /// The maximum depth of nested messages. Only transactions can nest, and no useful one comes close.

@@ -112,44 +112,11 @@ fn scalar(field: &FieldDescriptor, raw: &[u8]) -> Result<Value, String> {
         Kind::Uint64 | Kind::Fixed64 => Value::U64(number(text)?),
         Kind::Int32 | Kind::Sint32 | Kind::Sfixed32 => Value::I32(number(text)?),
         Kind::Int64 | Kind::Sint64 | Kind::Sfixed64 => Value::I64(number(text)?),
-        Kind::Bytes => Value::Bytes(base64(text)?.into()),
+        Kind::Bytes => Value::Bytes(json::base64(text)?.into()),
         Kind::Enum(kind) => {
             let known = kind.get_value_by_name(text).map(|value| value.number());
             Value::EnumNumber(known.map_or_else(|| number(text), Ok)?)
         }
         Kind::Float | Kind::Double | Kind::Message(_) => return Err("it cannot be given in a URL".to_owned()),
     })
-}
-
-/// Decodes base64 like Go, because etcd's clients may depend on it: the standard or the URL-safe
-/// alphabet, with or without padding. Line breaks are ignored.
-pub(super) fn base64(text: &str) -> Result<Vec<u8>, String> {
-    use base64::Engine;
-    use base64::alphabet::{STANDARD, URL_SAFE};
-    use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-    let alphabet = if text.contains(['-', '_']) { &URL_SAFE } else { &STANDARD };
-    let is_whole = text.len().is_multiple_of(4);
-    let padding = if is_whole { DecodePaddingMode::RequireCanonical } else { DecodePaddingMode::RequireNone };
-    let config = GeneralPurposeConfig::new().with_decode_padding_mode(padding).with_decode_allow_trailing_bits(true);
-    let plain = text.replace(['\r', '\n'], "");
-    GeneralPurpose::new(alphabet, config).decode(plain).map_err(|error| format!("not base64: {error}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn both_alphabets_with_and_without_padding() {
-        let check = |text: &str, expected: Option<&[u8]>| assert_eq!(base64(text).ok().as_deref(), expected, "{text}");
-        check("", Some(b""));
-        check("YQ==", Some(b"a"));
-        check("YQ", Some(b"a"));
-        check("YR==", Some(b"a"));
-        check("YQ=", None);
-        check("_-8=", Some(&[0xff, 0xef]));
-        check("/+8", Some(&[0xff, 0xef]));
-        check("_+8=", None);
-        check("Y", None);
-    }
 }

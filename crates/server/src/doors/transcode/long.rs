@@ -8,16 +8,15 @@ use http::Response;
 use http::header::{self, HeaderValue};
 use http_body::Frame;
 use http_body_util::BodyExt;
-use prost_reflect::MessageDescriptor;
 
-use super::to_json;
+use super::{Rule, to_json};
 use crate::call::{LongAnswer, Status};
 use crate::doors::http::body::{Body, BoxError};
 
-pub(super) fn response(kind: &MessageDescriptor, answer: Box<dyn LongAnswer>) -> Result<Response<Body>, Status> {
+pub(super) fn response(rule: &Rule, answer: Box<dyn LongAnswer>) -> Result<Response<Body>, Status> {
     let (rest, list) = answer.rest();
-    let (mut text, _) = to_json(kind, &rest)?;
-    let list = kind.get_field(list).ok_or_else(|| Status::internal("the answer has no such list"))?;
+    let mut text = to_json(rule.output, &rest)?;
+    let list = rule.method.output().get_field(list).ok_or_else(|| Status::internal("the answer has no such list"))?;
     // The header is always there, so the list is not the first field.
     text.pop();
     text.extend_from_slice(format!(",\"{}\":[", list.name()).as_bytes());

@@ -4,13 +4,16 @@ use std::borrow::Cow;
 
 use http::header::{self, HeaderValue};
 use http::{Response, StatusCode};
-use prost_reflect::DynamicMessage;
 use serde_json::{Map, Value, json};
 use tenure_wire::tenure::v1::{Error, Outcome};
 
 use crate::call::{Code, Status};
 use crate::doors::http::body::{Body, full};
-use crate::doors::json::Json;
+use crate::doors::json::{self, Shape};
+
+pub(super) fn invalid_body(error: impl std::fmt::Display) -> Status {
+    Status::invalid_argument(format!("the body is not valid: {error}"))
+}
 
 /// `cluster` is the id of this cluster, or 0. With it clients detect a member that belongs to
 /// another cluster, as they do with the header of other answers.
@@ -60,12 +63,8 @@ fn problem(error: &Error, http: StatusCode) -> Value {
     members.insert("retry_after_ms".into(), error.retry_after_ms.to_string().into());
     members.insert("facts".into(), json!(error.facts));
     if let Some(current) = &error.current {
-        let kind = current_kind();
-        let bytes = prost::Message::encode_to_vec(current);
-        let current = kind.and_then(|kind| DynamicMessage::decode(kind, &bytes[..]).ok());
-        if let Some(value) = current.and_then(|current| serde_json::to_value(Json(&current)).ok()) {
-            members.insert("current".into(), value);
-        }
+        let current = json::to_value(Shape::named("tenure.v1.Record"), &prost::Message::encode_to_vec(current));
+        members.extend(current.map(|current| ("current".into(), current)));
     }
     Value::Object(members)
 }
@@ -80,16 +79,6 @@ fn detail(error: &Error) -> String {
         Some(error.message.replace(&session, &format!("process {process} on {}", parts.next()?)))
     };
     named().unwrap_or_else(|| error.message.clone())
-}
-
-/// The descriptor of `tenure.v1.Record`, read once.
-fn current_kind() -> Option<prost_reflect::MessageDescriptor> {
-    static KIND: std::sync::OnceLock<Option<prost_reflect::MessageDescriptor>> = std::sync::OnceLock::new();
-    KIND.get_or_init(|| {
-        let pool = prost_reflect::DescriptorPool::decode(tenure_wire::DESCRIPTORS).ok()?;
-        pool.get_message_by_name("tenure.v1.Record")
-    })
-    .clone()
 }
 
 fn outcome(error: &Error) -> &'static str {

@@ -21,7 +21,7 @@ use http::{Response, StatusCode};
 use http_body::{Body as _, Frame};
 use http_body_util::BodyExt;
 use prost::Message as _;
-use prost_reflect::{DynamicMessage, MessageDescriptor, Value};
+use prost_reflect::MessageDescriptor;
 use serde_json::json;
 
 use super::etcd_json::Arriving;
@@ -32,6 +32,7 @@ use crate::call::{
 };
 use crate::doors::http::App;
 use crate::doors::http::body::{Body, BoxError};
+use crate::doors::json::Shape;
 use crate::front::Bell;
 use crate::limits::account::{Held, Share};
 use crate::limits::apart::in_turn;
@@ -65,7 +66,7 @@ pub(super) async fn stream_response(
         reader,
         deframer: Deframer::new(usize::MAX),
         making: None,
-        kind: rule.method.output(),
+        shape: rule.output,
         face,
         events,
         silence: Box::pin(tokio::time::sleep(SILENCE)),
@@ -212,7 +213,7 @@ struct JsonAnswers {
     deframer: Deframer,
     /// A large answer that is being written as JSON on another thread.
     making: Option<Pin<Box<dyn Future<Output = Made> + Send>>>,
-    kind: MessageDescriptor,
+    shape: &'static Shape,
     face: Face,
     events: bool,
     /// Fires after a time without an answer.
@@ -225,15 +226,15 @@ struct JsonAnswers {
 
 /// An answer as JSON and as a message, with its memory.
 struct Made {
-    answer: Result<(Vec<u8>, DynamicMessage), Status>,
+    answer: Result<(Vec<u8>, Bytes), Status>,
     room: Option<Held>,
 }
 
 /// Writes a large answer as JSON, when there is room for it and it is its turn: thousands of
 /// streams may have the same answer at the same time.
-async fn make(share: Arc<Share>, kind: MessageDescriptor, message: Bytes) -> Made {
+async fn make(share: Arc<Share>, shape: &'static Shape, message: Bytes) -> Made {
     let room = room(&share, 3 * message.len()).await;
-    let made = in_turn(move || to_json(&kind, &message)).await;
+    let made = in_turn(move || Ok((to_json(shape, &message)?, message))).await;
     Made { answer: made.unwrap_or_else(|| Err(Status::internal("the answer cannot be written as JSON"))), room }
 }
 
@@ -288,11 +289,10 @@ impl JsonAnswers {
             }
             if let Some(message) = self.deframer.next()? {
                 if message.len() >= LARGE_BYTES {
-                    self.making = Some(Box::pin(make(self.reader.share().clone(), self.kind.clone(), message)));
+                    self.making = Some(Box::pin(make(self.reader.share().clone(), self.shape, message)));
                     continue;
                 }
-                let (text, message) = to_json(&self.kind, &message)?;
-                self.line(&text, &message, &mut chunk);
+                self.line(&to_json(self.shape, &message)?, &message, &mut chunk);
                 continue;
             }
             match self.reader.poll_take(cx) {
@@ -327,12 +327,11 @@ impl JsonAnswers {
         }
     }
 
-    fn line(&self, json: &[u8], message: &DynamicMessage, out: &mut BytesMut) {
+    fn line(&self, json: &[u8], message: &[u8], out: &mut BytesMut) {
         if self.events {
-            let resume = message.get_field_by_name("resume");
-            if let Some(id) = resume.as_deref().and_then(Value::as_str).filter(|id| !id.is_empty()) {
+            if let Some(id) = self.shape.text(message, "resume").filter(|id| !id.is_empty()) {
                 out.put_slice(b"id: ");
-                out.put_slice(id.as_bytes());
+                out.put_slice(id);
                 out.put_slice(b"\n");
             }
             out.put_slice(b"data: ");
