@@ -171,7 +171,6 @@ impl Context {
     pub(crate) async fn admit(mut self, call: &Call, path: &'static str) -> Result<Self, Unknown> {
         self.audited.clone_from(&call.audited);
         self.peer = call.peer;
-        self.handle.gathers = call.gathers;
         // The caller may have logged in at a member that already knows that access control is on.
         // Taken for anonymous here, it would be refused as soon as this member learns that, too.
         if self.access.borrow().mode == AccessMode::Off && credentials(call).is_some() {

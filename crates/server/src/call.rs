@@ -58,8 +58,6 @@ pub struct Call {
     /// From `grpc-timeout`. The front enforces it. A service may use it to refuse a call that
     /// cannot finish in time.
     pub deadline: Option<tokio::time::Instant>,
-    /// The task of this call may make others at the same moment, and all should share a sync.
-    pub(crate) gathers: bool,
 }
 
 impl Call {
@@ -73,7 +71,6 @@ impl Call {
             share: Share::of_nobody(),
             audited: None,
             deadline: None,
-            gathers: false,
         }
     }
 }

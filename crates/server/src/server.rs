@@ -220,7 +220,7 @@ impl Server {
     pub fn in_process(
         &self,
     ) -> impl Fn(&str, Bytes) -> BoxFuture<'static, Result<Bytes, v1::Error>> + Send + Sync + use<> {
-        let (services, call) = (self.services.clone(), Call { gathers: true, ..Call::local(Face::Grpc) });
+        let (services, call) = (self.services.clone(), Call::local(Face::Grpc));
         move |path, message| {
             let answer = services.unary(path, call.clone(), message);
             answer.map_ok(Answer::into_bytes).map_err(|status| problem::error_of(&status).into_owned()).boxed()

@@ -245,8 +245,6 @@ pub(crate) struct Handle {
     shared: Arc<DriverShared>,
     /// The caller for whom requests are sent.
     pub(crate) who: Who,
-    /// Requests wait for the other requests that their task is about to send.
-    pub(crate) gathers: bool,
 }
 
 impl std::ops::Deref for Handle {
@@ -297,7 +295,7 @@ impl Handle {
 
 impl Handle {
     pub(crate) fn new(shared: DriverShared) -> Self {
-        Self { shared: Arc::new(shared), who: Who::default(), gathers: false }
+        Self { shared: Arc::new(shared), who: Who::default() }
     }
 
     fn send(&self, event: Event) -> Result<(), Failure> {
@@ -344,12 +342,8 @@ impl Handle {
         let (reply, answer) = oneshot::channel();
         let caller = Caller::Call { answer: reply, _held: account::of_call() };
         let event = Event::Request { request: request.signed(&self.who), who: self.who.clone(), caller };
-        if self.gathers {
-            self.count(self.events.gather(event))?;
-            self.events.end_gathering().await;
-        } else {
-            self.send(event)?;
-        }
+        self.count(self.events.gather(event))?;
+        self.events.end_gathering().await;
         answer.await.unwrap_or(Err(lost))
     }
 

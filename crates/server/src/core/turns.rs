@@ -6,8 +6,9 @@
 //! serves no other caller. So it may do this for a limited number of turns only, and no longer
 //! after a turn that was slow or had several requests.
 //!
-//! A caller may have several requests at once, such as a batch. It queues them all before a turn
-//! begins, so they share a sync, and they count as one request.
+//! Before a turn begins, a thread queues all requests that have arrived. So they share a sync, and
+//! their answers are sent one after the other, which wakes the clients less often. The requests of
+//! one task, such as a batch, count as one.
 //!
 //! Only one thread runs the core at a time. An event in the queue is seen by a turn that begins
 //! later. When the queue is full, sending fails; the queue never grows beyond its limit. A turn
@@ -17,6 +18,7 @@ use crate::lock;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex, OnceLock};
+use std::task::Poll;
 use std::thread::Thread;
 use std::time::{Duration, Instant};
 
@@ -174,10 +176,15 @@ impl<C: Core> Events<C> {
         Ok(())
     }
 
-    /// Lets this task queue its other requests, and then begins a turn.
+    /// Lets the tasks of this thread queue their other requests, and then begins a turn.
     pub(crate) async fn end_gathering(&self) {
         let dropped = WakeIfDropped(&self.shared);
-        tokio::task::yield_now().await;
+        // A lone caller saves the system call with which `yield_now` checks the other sockets.
+        if self.shared.lent.load(Ordering::Relaxed) > 0 {
+            pause().await
+        } else {
+            tokio::task::yield_now().await
+        }
         std::mem::forget(dropped);
         *lock(&self.shared.gatherer) = None;
         if self.shared.has_events() && !self.take_turn() {
@@ -212,6 +219,18 @@ impl<C: Core> Events<C> {
         desk.lent_turn(&self.shared);
         true
     }
+}
+
+/// Lets the other futures of this task run first.
+fn pause() -> impl Future<Output = ()> {
+    let mut has_paused = false;
+    std::future::poll_fn(move |cx| {
+        if std::mem::replace(&mut has_paused, true) {
+            return Poll::Ready(());
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    })
 }
 
 /// A queued request must not wait for the next timer because its caller has gone.

@@ -368,7 +368,7 @@ async fn run_batch(app: &Arc<App>, request: Request<Body>, peer: Peer) -> Result
     if let Some(name) = for_one_call.iter().find(|name| head.headers.contains_key(*name)) {
         return Err(Status::invalid_argument(format!("a batch cannot have `{name}`: set it in the body of each call")));
     }
-    let call = Call { gathers: true, ..call_of(Face::NativeJson, head.headers, peer)? };
+    let call = call_of(Face::NativeJson, head.headers, peer)?;
     let mut held = None;
     let Some(text) = read_body(app, body, batch::BODY_BYTES_MAX, &call.share, &mut held).await? else {
         return Ok(incomplete(app, Face::NativeJson));
@@ -411,7 +411,7 @@ async fn run_in_batch(app: &Arc<App>, one: BatchCall<'_>, mut call: Call) -> Res
 fn call_of(face: Face, metadata: HeaderMap, peer: Peer) -> Result<Call, Status> {
     let deadline = crate::doors::http::deadline(&metadata)?;
     let Peer { address, certified, share, .. } = peer;
-    Ok(Call { face, metadata, peer: Some(address), certified, share, audited: None, deadline, gathers: false })
+    Ok(Call { face, metadata, peer: Some(address), certified, share, audited: None, deadline })
 }
 
 /// `None` if the body did not arrive in time.

@@ -202,16 +202,8 @@ async fn begin(
     }
     let (address, certified, share) = (Some(peer.address), peer.certified, peer.share);
     let metadata = credentials(&head.headers, &params);
-    let caller = crate::call::Call {
-        face: Face::Grpc,
-        metadata,
-        peer: address,
-        certified,
-        share,
-        audited,
-        deadline: None,
-        gathers: false,
-    };
+    let caller =
+        crate::call::Call { face: Face::Grpc, metadata, peer: address, certified, share, audited, deadline: None };
     // As in Consul, everyone may ask for the leader.
     let need = if endpoint.path.starts_with("status/") { "/tenure.v1.Kv/Get" } else { "/tenure.v1.Sessions/Create" };
     let context = door.context.clone().admit(&caller, need).await.map_err(|unknown| match unknown {

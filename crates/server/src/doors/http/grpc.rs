@@ -85,7 +85,6 @@ pub(super) async fn call(app: &Arc<App>, peer: Peer, request: Request<RecvStream
         share: peer.share,
         audited: None,
         deadline,
-        gathers: false,
     };
     let is_unary = matches!(method, Method::Unary(_));
     let _untaken = (!is_unary).then(|| Untaken::add(&call.share, &mut body));
