@@ -150,7 +150,7 @@ fn serve_gate(common: &Common, args: &GateArgs) -> Done {
         )));
     }
     serve::prepare_process(&serve::member_of(args.folder(), "127.0.0.1:0", args.insecure)?)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
+    let runtime = serve::runtime()?;
     let ended = runtime.block_on(async {
         // This comes first, because a ready gate may be stopped immediately.
         let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;

@@ -287,7 +287,11 @@ fn command_line() -> clap::Command {
 /// Only the commands that the arguments name. Adding the shared flags to all of them would take
 /// longer than most commands run.
 fn command_line_for(all: &[OsString]) -> clap::Command {
-    let cli = Cli::command();
+    // Even describing the others would take a fifth of the start of a member.
+    let cli = match all.get(1).is_some_and(|word| word == "serve") {
+        true => clap::Command::new("tenure").subcommand(serve::ServeArgs::augment_args(clap::Command::new("serve"))),
+        false => Cli::command(),
+    };
     let is_named = |command: &&clap::Command| {
         command.get_all_aliases().chain([command.get_name()]).any(|name| all.iter().any(|word| word == name))
     };

@@ -363,11 +363,16 @@ pub(crate) fn run_prepared(config: Config, args: &ServeArgs) -> Done {
     run_member(config, async |server: &Server| greet(server, args).await)
 }
 
+/// The runtime beside a member. It has one thread less than there are cores, because the driver has
+/// its own. More only add wake-ups.
+pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
+    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().saturating_sub(1)).max(1);
+    tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()
+}
+
 /// Runs a member until a signal or a fault. `greet` runs beside it, and may take long.
 pub(crate) fn run_member(config: Config, greet: impl AsyncFnOnce(&Server)) -> Done {
-    // One thread less than there are cores, because the driver has its own. More only add wake-ups.
-    let threads = std::thread::available_parallelism().map_or(1, |cores| cores.get().saturating_sub(1)).max(1);
-    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(threads).enable_all().build()?;
+    let runtime = runtime()?;
     let ended = runtime.block_on(async {
         // This comes first, because a ready server may be stopped immediately.
         let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;
