@@ -3,9 +3,9 @@
 // Renewals, waits and all other calls use separate connections, so that a renewal never waits
 // behind other calls, and a release never waits behind waiting callers.
 //
-// Quick calls that are made in the same turn of the event loop share one request, in which the
-// server answers each call for itself. A caller that gives up does not affect the others, and its
-// call is not sent later.
+// Quick calls that are made in the same turn of the event loop share a request, in which the server
+// answers each call for itself. A caller that gives up does not affect the others, and its call is
+// not sent later.
 //
 // Connections never keep the process alive. The timer of a call does.
 
@@ -31,6 +31,11 @@ const ANSWER_BYTES_MAX = 64 << 20;
 /** The limits of servers are 128 calls and 1 MiB. A character has up to three bytes. */
 const BATCH_CALLS_MAX = 128;
 const BATCH_CHARACTERS_MAX = 256 << 10;
+/**
+ * While fewer than two requests are open, a batch is sent as soon as it has this many calls. So the
+ * server works on them while this process makes the next ones.
+ */
+const EARLY_CALLS = 16;
 /** A call with a longer body is sent alone. */
 const CALL_CHARACTERS_MAX = 16 << 10;
 
@@ -171,6 +176,8 @@ export class Server {
       if (this.#batch.length === 0) setImmediate(this.#flush);
       this.#batch.push(call);
       this.#batchCharacters += size;
+      const { sockets, idle } = this.#pools.calls;
+      if (this.#batch.length === EARLY_CALLS && sockets.size - idle.length < 2) this.#flush();
     });
   }
 

@@ -56,6 +56,13 @@ test("calls that are made together share a request, and each gets its own answer
   assert.deepEqual(paths(), ["/v1/kv:put", "/v1/batch"]);
 });
 
+test("the first calls of a long turn are sent before its end", async () => {
+  const { client, requests } = await watched();
+  await Promise.all(Array.from({ length: 100 }, (_, at) => client.get(`many/${at}`)));
+  const sizes = requests.map(({ body }) => body.calls.length).sort();
+  assert.deepEqual(sizes, [16, 16, 68]);
+});
+
 test("batches stay within the limits of the server", async () => {
   const { client } = await watched();
   await Promise.all(Array.from({ length: 300 }, (_, at) => client.get(`many/${at}`)));
