@@ -64,7 +64,7 @@ pub(crate) enum MemberCommand {
     /// Write it to a file that only its owner can read, and give the file to each member: `tenure
     /// serve --cluster-secret-file FILE`.
     Secret,
-    /// Hand leadership to a member, or to the one with the newest log
+    /// Hand leadership to a member, or to any other voter
     MoveLeader {
         #[arg(value_name = "ID|NAME")]
         member: Option<String>,
