@@ -190,20 +190,22 @@ fn test(tally: &mut Tally) {
         let t = t.with("OPENAPI_VALIDATOR", &validator).with("GATE_TOOLS", &programs);
         t.cargo("test --no-fail-fast --bins --tests", &ALL)
     });
-    tally.step("examples of the documentation", |t| t.cargo("test --no-fail-fast --doc", &ALL));
     page(tally);
     run(tally, "diff-etcd", &[]);
     e2e(tally, "a sample of etcd's own end-to-end tests", &["-sample", "-minimal"]);
     let computing = |tally: &mut Tally| {
-        tally.step("documentation", |t| t.nice().with("RUSTDOCFLAGS", "-D warnings").cargo("doc --no-deps", &ALL));
+        tally.step("the documentation and its examples", |t| {
+            let rustdoc = root().join("xtask/rustdoc").display().to_string();
+            t.nice().with("RUSTDOC", &rustdoc).cargo("test --no-fail-fast --doc", &ALL)
+        });
         sim(tally, &["ci"]);
     };
     tally.together(computing, |tally| {
         clients(tally);
         run(tally, "zookeeper", &[]);
         run(tally, "consul", &[]);
+        own_clients(tally);
     });
-    own_clients(tally);
     let member = ours(tally, "tenure");
     dist::test(tally, &member, true);
     kill_loop(tally, "15", "170s");

@@ -203,6 +203,11 @@ impl Runner {
         }
         command.args(args).stdin(Stdio::null()).stdout(Stdio::piped());
         command.current_dir(self.folder.as_ref().map_or_else(root, |f| root().join(f)));
+        // `cargo run` describes xtask in these. Some build scripts watch them, and would run again.
+        let is_ours = |name: &str| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_");
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
+            command.env_remove(name);
+        }
         command.envs(self.environment.iter().map(|(n, v)| (n, v)));
         // A process that a step has left running must not keep our own output open.
         if !std::io::stderr().is_terminal() || self.output.0.is_some() {

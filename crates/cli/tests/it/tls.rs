@@ -137,7 +137,8 @@ fn words<'a>(parts: &[&'a [String]]) -> Vec<&'a str> {
 
 /// The serial number of the certificate that the port uses now.
 fn shown_serial(address: &str) -> Option<u64> {
-    let (_, output) = run("openssl", &["s_client", "-ign_eof", "-connect", address], "");
+    let request = "GET /livez HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
+    let (_, output) = run("openssl", &["s_client", "-ign_eof", "-connect", address], request);
     let start = output.find("-----BEGIN CERTIFICATE-----")?;
     let (_, output) = run("openssl", &["x509", "-noout", "-serial"], &output[start..]);
     u64::from_str_radix(output.trim().strip_prefix("serial=")?, 16).ok()
