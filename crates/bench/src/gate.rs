@@ -2,7 +2,8 @@
 //!
 //! The application is another nginx that answers at once, so that the proxies are what is measured.
 //! nginx runs as most people have it, with connections to the application that it keeps open, and
-//! with a worker for each core.
+//! with a worker for each core. For requests with a key, a second nginx opens a new connection each
+//! time, as the gate must.
 
 use crate::load::{Client, Target, closed_loop};
 use crate::measure::Figures;
@@ -45,14 +46,18 @@ const CELLS: [(Work, usize, &str); 4] = [
 
 pub(crate) async fn run(args: GateArgs) -> Result<()> {
     let tenure = args.tenure.program()?;
-    let application = nginx("application", None).await?;
+    let application = nginx("application", None, false).await?;
     println!("| work | proxy | requests/s | p50 ms | p99 ms | proxy us/request | per proxy CPU s |");
     println!("|---|---|---|---|---|---|---|");
     for (work, clients, name) in CELLS {
-        let nginx = nginx("nginx", Some(application.port)).await?;
-        let theirs = figures(&nginx, work, clients, args.duration).await?;
+        let through_nginx = async |reuses| {
+            figures(&nginx("nginx", Some(application.port), reuses).await?, work, clients, args.duration).await
+        };
+        let theirs = through_nginx(true).await?;
         print(name, "nginx", &theirs);
-        drop(nginx);
+        if work == Work::KeyedPost {
+            print(name, "nginx, new connections", &through_nginx(false).await?);
+        }
         let records = free_port()?;
         let gate = gate(&tenure, application.port, records).await?;
         let ours = figures(&gate, work, clients, args.duration).await?;
@@ -83,16 +88,18 @@ fn print(work: &str, proxy: &str, it: &Figures) {
     );
 }
 
-/// An nginx that answers by itself, or passes everything on to `upstream`.
-async fn nginx(name: &'static str, upstream: Option<u16>) -> Result<Server> {
+/// An nginx that answers by itself, or passes everything on to `upstream`. If it `reuses` its
+/// connections, they stay open.
+async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Result<Server> {
     let program = find("nginx").context("nginx is not installed: apt-get install nginx-light")?;
     let (folder, port) = (Folder::new(name)?, free_port()?);
     let location = match upstream {
         None => "return 200 \"done\\n\";".to_owned(),
         Some(_) => "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";".to_owned(),
     };
+    let idle = if reuses { "keepalive 64;" } else { "" };
     let upstream =
-        upstream.map_or_else(String::new, |port| format!("upstream app {{ server 127.0.0.1:{port}; keepalive 64; }}"));
+        upstream.map_or_else(String::new, |port| format!("upstream app {{ server 127.0.0.1:{port}; {idle} }}"));
     let mut config = String::new();
     write!(
         config,
