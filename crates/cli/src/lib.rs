@@ -287,7 +287,7 @@ fn command_line() -> clap::Command {
 /// Only the commands that the arguments name. Adding the shared flags to all of them would take
 /// longer than most commands run.
 fn command_line_for(all: &[OsString]) -> clap::Command {
-    // Even describing the others would take a fifth of the start of a member.
+    // `Cli::command` builds all commands, which would take a fifth of the start of a member.
     let cli = match all.get(1).is_some_and(|word| word == "serve") {
         true => clap::Command::new("tenure").subcommand(serve::ServeArgs::augment_args(clap::Command::new("serve"))),
         false => Cli::command(),
