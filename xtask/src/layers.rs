@@ -11,7 +11,7 @@ const CRATES: [(&str, &str, usize, usize); 4] =
 
 const MACHINE: &str = "types entry < tables < state tallies commit < rules < \
     apply query snapshot restore import excerpt watched room";
-const SERVER: &str = "clock metrics limits config audit call sites schema reach < core peers certs backup < \
+const SERVER: &str = "clock metrics limits config audit call sites schema shape reach < core peers certs backup < \
     access context < front < duties < doors < server startup import as_etcd";
 
 /// Returns the complaints. `files` are all files of the repository.

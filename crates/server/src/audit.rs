@@ -34,8 +34,6 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use prost::Message as _;
-use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
-use prost_reflect::{DescriptorPool, DynamicMessage, Kind, MessageDescriptor, MethodDescriptor};
 use serde::Serializer as _;
 use serde_json::Value;
 use tenure_machine::{Call as Change, Look};
@@ -47,6 +45,7 @@ use crate::config::Config;
 use crate::limits::network;
 use crate::lock;
 use crate::metrics::{Counter, Exposition};
+use crate::shape::{Form, Raw, Shape, Type, descriptors, next_field};
 
 /// The limit of lines that wait.
 const WAITING_BYTES: usize = 8 << 20;
@@ -123,7 +122,6 @@ pub(crate) struct Audit {
     path: PathBuf,
     logs_reads: bool,
     is_required: bool,
-    descriptors: DescriptorPool,
     queue: Mutex<Queue>,
     wake: Condvar,
     /// The thread has ended.
@@ -178,14 +176,12 @@ impl Audit {
     /// for the operator.
     pub(crate) fn open(config: &Config) -> Result<Option<(Arc<Self>, impl FnOnce() + Send + use<>)>, String> {
         let Some(path) = &config.audit_log else { return Ok(None) };
-        let descriptors = DescriptorPool::decode(tenure_wire::DESCRIPTORS);
         let audit = Arc::new(Self {
             member: config.name.clone(),
             clock: config.clock,
             path: path.clone(),
             logs_reads: config.audit_reads,
             is_required: config.audit_required,
-            descriptors: descriptors.map_err(|error| format!("--audit-log: {error}"))?,
             queue: Mutex::default(),
             wake: Condvar::new(),
             done: Notify::new(),
@@ -495,12 +491,11 @@ impl Entry {
         if !self.is_logged(is_refused) {
             return;
         }
-        let method = self.method();
-        let revision = method.as_ref().and_then(|method| revision(method, answer));
+        let shapes = self.shapes();
+        let revision = shapes.and_then(|(_, output)| output.number(answer, "header.revision"));
         self.write(code, is_refused, revision, |names| {
-            if let (Some(method), Some(request)) = (method, self.request.get()) {
-                // The call refuses an invalid message. The names before the error are logged.
-                let _ = names.collect(&method.input(), request, DEPTH);
+            if let (Some((input, _)), Some(request)) = (shapes, self.request.get()) {
+                names.collect(input, request, DEPTH);
             }
         });
     }
@@ -526,9 +521,11 @@ impl Entry {
         });
     }
 
-    fn method(&self) -> Option<MethodDescriptor> {
+    /// Of the request and of the answer.
+    fn shapes(&self) -> Option<(&'static Shape, &'static Shape)> {
         let (service, method) = self.path.strip_prefix('/')?.split_once('/')?;
-        self.audit.descriptors.get_service_by_name(service)?.methods().find(|known| known.name() == method)
+        let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;
+        Some((Shape::named(method.input().full_name()), Shape::named(method.output().full_name())))
     }
 
     fn write(&self, code: &str, is_refused: bool, revision: Option<u64>, read: impl FnOnce(&mut Names)) {
@@ -583,39 +580,25 @@ struct Names {
 }
 
 impl Names {
-    /// Adds the names in a message. `None` if it is invalid.
-    fn collect(&mut self, kind: &MessageDescriptor, mut message: &[u8], depth: usize) -> Option<()> {
-        while !message.is_empty() {
-            let (tag, wire_type) = decode_key(&mut message).ok()?;
+    /// Adds the names in a message. If it is invalid, adds those before the error.
+    fn collect(&mut self, shape: &Shape, mut message: &[u8], depth: usize) {
+        while let Some((number, raw)) = next_field(&mut message) {
             // Callers choose the keys of a map, so these are not names.
-            let field = kind.get_field(tag).filter(|field| !field.is_map());
-            let Some(field) =
-                field.filter(|field| matches!(field.kind(), Kind::Message(_)) || has_word(NAMES, field.name()))
-            else {
-                skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?;
-                continue;
-            };
-            match (field.kind(), wire_type) {
-                (Kind::Message(inside), WireType::LengthDelimited) if depth > 0 => {
-                    let content = length_delimited(&mut message)?;
-                    match inside.full_name() {
-                        "tenure.v1.RequestMeta" => self.request = request_id(content),
-                        // Its path is part of a URL, which may contain a secret.
-                        "tenure.v1.HttpProbe" => {}
-                        _ => self.collect(&inside, content, depth - 1)?,
-                    }
-                }
-                (Kind::String | Kind::Bytes, WireType::LengthDelimited) => {
-                    self.put(field.name(), length_delimited(&mut message)?);
-                }
-                (Kind::Int64 | Kind::Uint64, WireType::Varint) => match decode_varint(&mut message).ok()? {
-                    0 => {}
-                    number => self.put(field.name(), number.to_string().as_bytes()),
+            let field = shape.fields.iter().find(|field| field.number == number && field.form != Form::Map);
+            let Some(field) = field else { continue };
+            match (&field.kind, raw) {
+                (Type::Message(inner), Raw::Bytes(content)) if depth > 0 => match inner.shape().name.as_str() {
+                    "tenure.v1.RequestMeta" => self.request = request_id(content),
+                    // Its path is part of a URL, which may contain a secret.
+                    "tenure.v1.HttpProbe" => {}
+                    _ => self.collect(inner.shape(), content, depth - 1),
                 },
-                _ => skip_field(wire_type, tag, &mut message, DecodeContext::default()).ok()?,
+                _ if !has_word(NAMES, &field.name) => {}
+                (Type::String | Type::Bytes, Raw::Bytes(name)) => self.put(&field.name, name),
+                (Type::Int64 | Type::Uint64, Raw::Number(id @ 1..)) => self.put(&field.name, id.to_string().as_bytes()),
+                _ => {}
             }
         }
-        Some(())
     }
 
     fn put(&mut self, field: &str, name: &[u8]) {
@@ -658,20 +641,19 @@ fn request_id(meta: &[u8]) -> Option<String> {
     })
 }
 
-/// The revision in the header at the beginning of an answer.
-fn revision(method: &MethodDescriptor, mut answer: &[u8]) -> Option<u64> {
-    let Kind::Message(header) = method.output().get_field(1)?.kind() else { return None };
-    let (1, WireType::LengthDelimited) = decode_key(&mut answer).ok()? else { return None };
-    if !matches!(header.name(), "Header" | "ResponseHeader") {
-        return None;
-    }
-    let header = DynamicMessage::decode(header, length_delimited(&mut answer)?).ok()?;
-    let revision = header.get_field_by_name("revision")?;
-    revision.as_u64().or_else(|| revision.as_i64().map(|revision| revision as u64))
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
 
-/// Reads a length and that many bytes.
-fn length_delimited<'a>(message: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let len = usize::try_from(decode_varint(message).ok()?).ok()?;
-    message.split_off(..len)
+    /// The server ignores unknown fields, so it would run this call.
+    #[test]
+    fn an_unknown_field_hides_no_name() {
+        let put = tenure_wire::etcd::etcdserverpb::PutRequest { key: "k".into(), ..Default::default() }.encode_to_vec();
+        // Field 15 as a number, 32 bits, 64 bits, bytes and a group.
+        for unknown in [&b"\x78\x01"[..], b"\x7d1234", b"\x7912345678", b"\x7a\x01a", b"\x7b\x08\x01\x7c"] {
+            let mut names = Names { limits: NAMES_BYTES, ..Names::default() };
+            names.collect(Shape::named("etcdserverpb.PutRequest"), &[unknown, &put].concat(), DEPTH);
+            assert_eq!(names.found.get("key"), Some(&vec!["k".to_owned()]), "{unknown:?}");
+        }
+    }
 }

@@ -34,6 +34,7 @@ mod peers;
 mod reach;
 mod schema;
 mod server;
+mod shape;
 mod sites;
 mod startup;
 

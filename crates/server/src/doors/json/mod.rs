@@ -16,7 +16,6 @@
 //! empty object has three bytes in the text but takes a hundred in memory.
 
 mod read;
-mod shape;
 mod write;
 
 use std::cell::Cell;
@@ -28,8 +27,10 @@ use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Visi
 
 pub(crate) use read::base64;
 pub use read::read;
-pub use shape::{Shape, descriptors};
 pub use write::write;
+
+use crate::shape;
+pub use crate::shape::{Shape, descriptors};
 
 /// The message that is written as problem+json.
 pub(crate) const ERROR: &str = "tenure.v1.Error";

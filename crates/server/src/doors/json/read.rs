@@ -9,8 +9,8 @@ use prost::encoding::{WireType, encode_key, encode_varint};
 use serde::Deserialize;
 use serde::de::{DeserializeSeed, Deserializer, Error, MapAccess, SeqAccess, Unexpected, Visitor};
 
-use super::shape::{Field, Form, Shape, Type};
 use super::{Values, is_empty, twice};
+use crate::shape::{Field, Form, Shape, Type};
 
 /// Encodes a message of `tenure.v1`.
 pub fn read(shape: &'static Shape, text: &[u8]) -> Result<Vec<u8>, serde_json::Error> {

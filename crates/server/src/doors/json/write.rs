@@ -7,8 +7,8 @@ use serde::Serialize;
 use tenure_wire::tenure::v1;
 
 use super::ERROR;
-use super::shape::{Field, Form, Raw, Shape, Type, next_field};
 use crate::doors::transcode::problem::problem_of;
+use crate::shape::{Field, Form, Raw, Shape, Type, next_field};
 
 /// The JSON of a message. `None` if the bytes are not such a message.
 pub fn write(shape: &Shape, message: &[u8]) -> Option<Vec<u8>> {

@@ -1,9 +1,10 @@
-//! What reading and writing JSON needs to know about each message, looked up once.
+//! The fields of each message, looked up once. JSON and the audit log use them to work on encoded
+//! messages.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
 
-use prost::encoding::{WireType, decode_key, decode_varint};
+use prost::encoding::{DecodeContext, WireType, decode_key, decode_varint, skip_field};
 use prost_reflect::{DescriptorPool, EnumDescriptor, FieldDescriptor, Kind, MessageDescriptor};
 
 /// The description of all APIs.
@@ -26,27 +27,27 @@ static SHAPES: LazyLock<Vec<Shape>> = LazyLock::new(|| {
 pub struct Shape {
     pub(crate) name: String,
     /// In the order of their numbers.
-    pub(super) fields: Vec<Field>,
+    pub(crate) fields: Vec<Field>,
     /// False for the messages of etcd.
-    pub(super) is_native: bool,
+    pub(crate) is_native: bool,
 }
 
-pub(super) struct Field {
-    pub(super) name: String,
+pub(crate) struct Field {
+    pub(crate) name: String,
     /// The other way to write it, such as `ttlMs` for `ttl_ms`.
-    pub(super) json_name: String,
-    pub(super) number: u32,
-    pub(super) kind: Type,
-    pub(super) form: Form,
+    pub(crate) json_name: String,
+    pub(crate) number: u32,
+    pub(crate) kind: Type,
+    pub(crate) form: Form,
     /// The members of a `oneof` share this: the number of the first.
-    pub(super) choice: Option<u32>,
+    pub(crate) choice: Option<u32>,
     /// The number of the field with the same value as bytes, or as a string.
-    pub(super) twin: Option<u32>,
-    pub(super) is_never_empty: bool,
+    pub(crate) twin: Option<u32>,
+    pub(crate) is_never_empty: bool,
 }
 
 /// The types that our protocols use.
-pub(super) enum Type {
+pub(crate) enum Type {
     Bool,
     Int32,
     Int64,
@@ -61,16 +62,16 @@ pub(super) enum Type {
 
 /// A message inside another. Messages may contain each other, so this is not a reference.
 #[derive(Clone, Copy)]
-pub(super) struct Inner(usize);
+pub(crate) struct Inner(usize);
 
 impl Inner {
-    pub(super) fn shape(self) -> &'static Shape {
+    pub(crate) fn shape(self) -> &'static Shape {
         &SHAPES[self.0]
     }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Form {
+pub(crate) enum Form {
     /// Zero is the same as absent.
     Plain,
     Optional,
@@ -148,30 +149,36 @@ impl Shape {
 
 /// The value of a field as it is encoded.
 #[derive(Clone, Copy)]
-pub(super) enum Raw<'m> {
+pub(crate) enum Raw<'m> {
     Number(u64),
     Bytes(&'m [u8]),
 }
 
 /// Takes a field from the start of a message. At an invalid one, the message stays unchanged.
-pub(super) fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, Raw<'m>)> {
+pub(crate) fn next_field<'m>(message: &mut &'m [u8]) -> Option<(u32, Raw<'m>)> {
     let mut rest = Some(*message).filter(|rest| !rest.is_empty())?;
-    let (number, wire_type) = decode_key(&mut rest).ok()?;
-    let raw = match wire_type {
-        WireType::Varint => Raw::Number(decode_varint(&mut rest).ok()?),
-        WireType::SixtyFourBit => Raw::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?)),
-        WireType::LengthDelimited => {
-            let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
-            Raw::Bytes(rest.split_off(..len)?)
-        }
-        WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => return None,
-    };
-    *message = rest;
-    Some((number, raw))
+    loop {
+        let (number, wire_type) = decode_key(&mut rest).ok()?;
+        let raw = match wire_type {
+            WireType::Varint => Raw::Number(decode_varint(&mut rest).ok()?),
+            WireType::SixtyFourBit => Raw::Number(u64::from_le_bytes(rest.split_off(..8)?.try_into().ok()?)),
+            WireType::LengthDelimited => {
+                let len = usize::try_from(decode_varint(&mut rest).ok()?).ok()?;
+                Raw::Bytes(rest.split_off(..len)?)
+            }
+            // Our protocols have no such fields, but a caller may add unknown ones.
+            WireType::ThirtyTwoBit | WireType::StartGroup | WireType::EndGroup => {
+                skip_field(wire_type, number, &mut rest, DecodeContext::default()).ok()?;
+                continue;
+            }
+        };
+        *message = rest;
+        return Some((number, raw));
+    }
 }
 
 /// The field with the same value as bytes, or as a string.
-pub(super) fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
+pub(crate) fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
     let (name, kind) = match field.kind() {
         Kind::String if !field.is_list() => (format!("{}_bytes", field.name()), Kind::Bytes),
         Kind::Bytes if !field.is_list() => (field.name().strip_suffix("_bytes")?.to_owned(), Kind::String),
@@ -183,7 +190,7 @@ pub(super) fn twin(field: &FieldDescriptor) -> Option<FieldDescriptor> {
 /// Strings that must not be empty, because leaving them out has another meaning. An empty one
 /// usually comes from a variable that was not set. It would disable the deduplication of a job, or
 /// put a key into the namespace `default`.
-pub(super) fn is_never_empty(field: &FieldDescriptor) -> bool {
+pub(crate) fn is_never_empty(field: &FieldDescriptor) -> bool {
     match field.parent_message().name() {
         "NewJob" => matches!(field.name(), "dedup_key" | "group" | "tenant"),
         "RedriveRequest" if matches!(field.name(), "group" | "to") => true,
