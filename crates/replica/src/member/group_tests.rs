@@ -687,6 +687,24 @@ fn a_new_leader_with_a_full_disk_refuses_what_it_queued_as_a_follower() {
 }
 
 #[test]
+fn a_new_leader_with_a_full_disk_refuses_what_the_old_one_returns() {
+    let mut group = Group::with(3, |c| c.disk_reserve_bytes = 64 << 20);
+    group.leader();
+    group.until("three are registered", |g| g.is_registered(3));
+    group.nodes.iter_mut().for_each(|node| node.disk.set_capacity(32 << 20));
+    group.pass(5 * REFRESH_MS);
+    let old = group.leader();
+    let (new, now, mut late) = (group.others(old)[0], Millis(group.now), Vec::new());
+    let ticket = group.member(new).submit(put("k", b"v")).unwrap();
+    group.member(new).poll(now, &mut Effects::default(), &mut |_, _, bytes| late.push(bytes)).unwrap();
+    group.member(old).hand_over(Some(MemberId(new))).unwrap();
+    group.until("the other leads", |g| g.member(new).is_leader());
+    late.iter().for_each(|bytes| group.member(old).receive(MemberId(new), bytes));
+    group.until("it is answered", |g| g.answers.contains_key(&ticket));
+    assert_eq!(group.answers[&ticket], Answer::Refused(Refusal::DiskFull));
+}
+
+#[test]
 fn a_lagging_member_gets_a_snapshot_while_writes_go_on() {
     let mut group = Group::with(3, small_files);
     let leader = group.leader();

@@ -424,7 +424,10 @@ impl<D: Disk> Member<D> {
     /// A leader did not accept what was forwarded to it.
     fn not_taken(&mut self, from: MemberId, number: u64, why: NotTaken) {
         let machine = &self.machine;
+        // This member may have become the leader meanwhile. Then no other leader checks the disk.
+        let is_full = self.lead.is_some() && self.disk_full();
         let refusal = |txn: &Txn| match why {
+            NotTaken::Elsewhere | NotTaken::Stopping if is_full && !passes_full_disk(txn) => Some(Refusal::DiskFull),
             NotTaken::Elsewhere | NotTaken::Stopping => None,
             NotTaken::Memory => Some(machine.admit(txn).map_or_else(Refusal::Memory, |()| Refusal::Overloaded)),
             NotTaken::Costly => Some(machine.cost(txn).map_or_else(costly, |_| Refusal::Overloaded)),
