@@ -281,6 +281,12 @@ mod tests {
     }
 
     #[test]
+    fn a_message_does_not_keep_the_memory_of_its_text() {
+        let text = format!(r#"{{"name": "jobs"{}}}"#, " ".repeat(1 << 20));
+        assert!(read(kind("LockAcquireRequest"), text.as_bytes()).unwrap().capacity() < 100);
+    }
+
+    #[test]
     fn what_cannot_be_absent_is_always_written() {
         let pool = json!({
             "name": "", "capacity": "0", "held": "0", "confirmed": "0", "available": "0", "waiter_count": "0",

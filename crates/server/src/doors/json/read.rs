@@ -19,6 +19,8 @@ pub fn read(shape: &'static Shape, text: &[u8]) -> Result<Vec<u8>, serde_json::E
     let mut text = serde_json::Deserializer::from_slice(text);
     text.deserialize_any(Whole(&mut reader, shape))?;
     text.end()?;
+    // A call that waits keeps the message, and the limit of memory only counts its length.
+    reader.message.shrink_to_fit();
     Ok(reader.message)
 }
 
@@ -275,12 +277,14 @@ pub(crate) fn base64(text: &str) -> Result<Vec<u8>, String> {
     use base64::Engine;
     use base64::alphabet::{STANDARD, URL_SAFE};
     use base64::engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig};
-    let alphabet = if text.contains(['-', '_']) { &URL_SAFE } else { &STANDARD };
+    let alphabet = if text.contains('-') || text.contains('_') { &URL_SAFE } else { &STANDARD };
     let is_whole = text.len().is_multiple_of(4);
     let padding = if is_whole { DecodePaddingMode::RequireCanonical } else { DecodePaddingMode::RequireNone };
     let config = GeneralPurposeConfig::new().with_decode_padding_mode(padding).with_decode_allow_trailing_bits(true);
-    let plain = text.replace(['\r', '\n'], "");
-    GeneralPurpose::new(alphabet, config).decode(plain).map_err(|error| format!("not base64: {error}"))
+    let engine = GeneralPurpose::new(alphabet, config);
+    // Line breaks are rare, and removing them copies the text.
+    let decoded = engine.decode(text).or_else(|_| engine.decode(text.replace(['\r', '\n'], "")));
+    decoded.map_err(|error| format!("not base64: {error}"))
 }
 
 #[cfg(test)]
@@ -299,5 +303,6 @@ mod tests {
         check("/+8", Some(&[0xff, 0xef]));
         check("_+8=", None);
         check("Y", None);
+        check("YW\r\nJj", Some(b"abc"));
     }
 }
