@@ -302,10 +302,10 @@ impl Handle {
         self.count(self.events.request(event))
     }
 
-    fn count(&self, sent: Result<(), SendError<Event>>) -> Result<(), Failure> {
+    fn count<T>(&self, sent: Result<T, SendError<Event>>) -> Result<T, Failure> {
         self.facts.requests.fetch_add(1, Ordering::Relaxed);
         match sent {
-            Ok(()) => Ok(()),
+            Ok(sent) => Ok(sent),
             Err(SendError::Full(_)) => {
                 self.facts.overloaded.fetch_add(1, Ordering::Relaxed);
                 Err(Failure::Overloaded)
@@ -342,8 +342,8 @@ impl Handle {
         let (reply, answer) = oneshot::channel();
         let caller = Caller::Call { answer: reply, _held: account::of_call() };
         let event = Event::Request { request: request.signed(&self.who), who: self.who.clone(), caller };
-        self.count(self.events.gather(event))?;
-        self.events.end_gathering().await;
+        let turn = self.count(self.events.gather(event))?;
+        turn.await;
         answer.await.unwrap_or(Err(lost))
     }
 

@@ -166,30 +166,28 @@ impl<C: Core> Events<C> {
         Ok(())
     }
 
-    /// Like `request`, but no turn begins before [`Self::end_gathering`], which must follow.
-    pub(crate) fn gather(&self, event: C::Event) -> Result<(), SendError<C::Event>> {
+    /// Like `request`, but the future begins the turn, after the tasks of this thread have queued
+    /// their other requests.
+    pub(crate) fn gather(&self, event: C::Event) -> Result<impl Future<Output = ()>, SendError<C::Event>> {
         self.queue(event)?;
         let task = tokio::task::try_id();
         if std::mem::replace(&mut *lock(&self.shared.gatherer), task) == task && task.is_some() {
             self.shared.companions.fetch_add(1, Ordering::Relaxed);
         }
-        Ok(())
-    }
-
-    /// Lets the tasks of this thread queue their other requests, and then begins a turn.
-    pub(crate) async fn end_gathering(&self) {
         let dropped = WakeIfDropped(&self.shared);
-        // A lone caller saves the system call with which `yield_now` checks the other sockets.
-        if self.shared.lent.load(Ordering::Relaxed) > 0 {
-            pause().await
-        } else {
-            tokio::task::yield_now().await
-        }
-        std::mem::forget(dropped);
-        *lock(&self.shared.gatherer) = None;
-        if self.shared.has_events() && !self.take_turn() {
-            self.shared.wake();
-        }
+        Ok(async move {
+            // A lone caller saves the system call with which `yield_now` checks the other sockets.
+            if self.shared.lent.load(Ordering::Relaxed) > 0 {
+                pause().await
+            } else {
+                tokio::task::yield_now().await
+            }
+            std::mem::forget(dropped);
+            *lock(&self.shared.gatherer) = None;
+            if self.shared.has_events() && !self.take_turn() {
+                self.shared.wake();
+            }
+        })
     }
 
     /// True if the queue is so full that senders who can wait should wait.
@@ -469,8 +467,8 @@ mod tests {
         let caller = tokio::spawn(async move {
             let ask = async || {
                 let (reply, answer) = channel();
-                assert!(events.gather(Said::Ask(reply)).is_ok());
-                events.end_gathering().await;
+                let Ok(turn) = events.gather(Said::Ask(reply)) else { panic!("the queue has room") };
+                turn.await;
                 answer.recv_timeout(Duration::from_secs(20)).expect("every request is answered")
             };
             let me = std::thread::current().id();
@@ -494,7 +492,6 @@ mod tests {
         std::thread::sleep(Duration::from_millis(50));
         let (reply, answer) = channel();
         assert!(events.gather(Said::Ask(reply)).is_ok());
-        assert!(futures_util::FutureExt::now_or_never(events.end_gathering()).is_none());
         assert!(answer.recv_timeout(Duration::from_secs(20)).is_ok());
         assert!(events.request(Said::End).is_ok());
         own.join().unwrap();
