@@ -3169,7 +3169,7 @@ pub struct MemberUpdateReply {
 }
 #[derive(Clone, Copy, PartialEq, Eq, Hash, ::prost::Message)]
 pub struct MoveLeaderRequest {
-    /// Absent: the member with the most complete log.
+    /// Absent: any other voter.
     #[prost(uint64, optional, tag = "1")]
     pub id: ::core::option::Option<u64>,
 }
