@@ -1,7 +1,7 @@
 // Command beside starts a server, runs a test suite against it, and returns the exit code of the
 // suite.
 //
-//	beside [-tls] [-users] [-members 3] [-port 2379] COMMAND ARGUMENT...
+//	beside [-tls] [-users] [-members 3] [-lag 30ms] [-port 2379] COMMAND ARGUMENT...
 //
 // SUBJECT_CMD starts a member (see package members). The suite gets the variables of etcdctl:
 // ETCDCTL_ENDPOINTS, with -tls also ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, and with -users
@@ -26,10 +26,11 @@ func main() {
 	tls := flag.Bool("tls", false, "use TLS with client certificates")
 	users := flag.Bool("users", false, "turn access control on")
 	count := flag.Int("members", 1, "number of members")
+	lag := flag.Duration("lag", 0, "longest delay of a message between members")
 	port := flag.Int("port", 0, "client port of the first member, for suites with a fixed port; 0: any free port")
 	limit := flag.Duration("limit", 10*time.Minute, "time limit of the suite")
 	flag.Parse()
-	code, err := run(members.Options{Command: os.Getenv("SUBJECT_CMD"), Count: *count, TLS: *tls, Users: *users, Port: *port}, *limit, flag.Args())
+	code, err := run(members.Options{Command: os.Getenv("SUBJECT_CMD"), Count: *count, TLS: *tls, Users: *users, Port: *port, Lag: *lag}, *limit, flag.Args())
 	if err != nil {
 		fmt.Fprintln(os.Stderr, "beside:", err)
 		code = 2

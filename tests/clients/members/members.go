@@ -11,9 +11,11 @@ import (
 	"crypto/x509/pkix"
 	"errors"
 	"fmt"
+	"net"
 	"net/http"
 	"os"
 	"path/filepath"
+	"strconv"
 	"strings"
 	"time"
 
@@ -45,6 +47,8 @@ type Options struct {
 	TLS, Users bool
 	// Port is the client port of the first member; 0 means any free port.
 	Port int
+	// Lag is the longest delay of a message between members.
+	Lag time.Duration
 }
 
 // Cluster contains the members that were started.
@@ -59,6 +63,7 @@ type member struct {
 	command, dir string
 	port, peer   int
 	server       *launch.Server
+	relay        net.Listener // nil without lag
 }
 
 // etcd returns the command that starts the real etcd.
@@ -69,7 +74,7 @@ func etcd(binary string, tls bool) string {
 	}
 	return strings.NewReplacer("SCHEME", scheme, "BINARY", binary).Replace("BINARY --name {name} --data-dir {dir}" +
 		" --listen-client-urls SCHEME://127.0.0.1:{port} --advertise-client-urls SCHEME://127.0.0.1:{port}" +
-		" --listen-peer-urls http://127.0.0.1:{peer} --initial-advertise-peer-urls http://127.0.0.1:{peer}" +
+		" --listen-peer-urls http://127.0.0.1:{peer} --initial-advertise-peer-urls http://127.0.0.1:{advertised}" +
 		" --initial-cluster {cluster_urls} --log-level error")
 }
 
@@ -119,9 +124,20 @@ func Start(o Options) (*Cluster, error) {
 		if err := os.MkdirAll(dir, 0o700); err != nil {
 			return nil, err
 		}
-		c.members = append(c.members, &member{command: strings.ReplaceAll(command, "{name}", name), dir: filepath.Join(dir, "data"), port: port, peer: peer})
-		names = append(names, fmt.Sprintf("%s=127.0.0.1:%d", name, peer))
-		urls = append(urls, fmt.Sprintf("%s=http://127.0.0.1:%d", name, peer))
+		m := &member{dir: filepath.Join(dir, "data"), port: port, peer: peer}
+		advertised := peer
+		if o.Lag > 0 {
+			if advertised, err = launch.FreePort(); err != nil {
+				return nil, err
+			}
+			if m.relay, err = lagging(advertised, peer, o.Lag); err != nil {
+				return nil, err
+			}
+		}
+		m.command = strings.NewReplacer("{name}", name, "{advertised}", strconv.Itoa(advertised)).Replace(command)
+		c.members = append(c.members, m)
+		names = append(names, fmt.Sprintf("%s=127.0.0.1:%d", name, advertised))
+		urls = append(urls, fmt.Sprintf("%s=http://127.0.0.1:%d", name, advertised))
 	}
 	whole := strings.NewReplacer("{cluster}", strings.Join(names, ","), "{cluster_urls}", strings.Join(urls, ","))
 	for i, m := range c.members {
@@ -139,35 +155,22 @@ func Start(o Options) (*Cluster, error) {
 }
 
 func (c *Cluster) ready() error {
-	client, err := c.client("", "")
-	if err != nil {
-		return err
-	}
-	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
-	for {
-		one, stop := context.WithTimeout(ctx, time.Second)
-		_, err := client.Get(one, "ready")
-		stop()
-		if err == nil {
-			break
+	// Each member must answer, because the next call may go to any of them.
+	for i := range c.members {
+		if err := c.await(ctx, i); err != nil {
+			return err
 		}
-		for _, m := range c.members {
-			select {
-			case <-m.server.Done():
-				return fmt.Errorf("a member has exited during its start; its output:\n%s", m.server.Output())
-			default:
-			}
-		}
-		if ctx.Err() != nil {
-			return fmt.Errorf("no answer within %v: %w; the output of the first member:\n%s", patience, err, c.members[0].server.Output())
-		}
-		time.Sleep(50 * time.Millisecond)
 	}
 	if !c.users {
 		return nil
 	}
+	client, err := c.client("", "", c.Endpoints())
+	if err != nil {
+		return err
+	}
+	defer client.Close()
 	_, err = client.UserAdd(ctx, User, Password)
 	if err == nil {
 		// On some servers, the role root always exists.
@@ -185,6 +188,34 @@ func (c *Cluster) ready() error {
 		return fmt.Errorf("could not turn access control on: %w", err)
 	}
 	return nil
+}
+
+// await repeats a read at a member until it succeeds.
+func (c *Cluster) await(ctx context.Context, i int) error {
+	client, err := c.client("", "", c.Endpoints()[i:i+1])
+	if err != nil {
+		return err
+	}
+	defer client.Close()
+	for {
+		one, stop := context.WithTimeout(ctx, time.Second)
+		_, err := client.Get(one, "ready")
+		stop()
+		if err == nil {
+			return nil
+		}
+		for _, m := range c.members {
+			select {
+			case <-m.server.Done():
+				return fmt.Errorf("a member has exited during its start; its output:\n%s", m.server.Output())
+			default:
+			}
+		}
+		if ctx.Err() != nil {
+			return fmt.Errorf("no answer of member %d within %v: %w; its output:\n%s", i, patience, err, c.members[i].server.Output())
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
 }
 
 // Endpoints returns the client addresses of the members, as URLs.
@@ -215,13 +246,13 @@ func (c *Cluster) Environment() []string {
 // Client returns a Go client for all members, logged in as User.
 func (c *Cluster) Client() (*clientv3.Client, error) {
 	if c.users {
-		return c.client(User, Password)
+		return c.client(User, Password, c.Endpoints())
 	}
-	return c.client("", "")
+	return c.client("", "", c.Endpoints())
 }
 
-func (c *Cluster) client(user, password string) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: c.Endpoints(), TLS: c.tls, Username: user, Password: password,
+func (c *Cluster) client(user, password string, endpoints []string) (*clientv3.Client, error) {
+	return clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: c.tls, Username: user, Password: password,
 		DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
 }
 
@@ -269,6 +300,9 @@ func (c *Cluster) Close() {
 	for _, m := range c.members {
 		if m.server != nil {
 			m.server.Kill()
+		}
+		if m.relay != nil {
+			m.relay.Close()
 		}
 	}
 }

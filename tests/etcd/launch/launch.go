@@ -38,14 +38,23 @@ type Server struct {
 	done   chan struct{}
 }
 
-// FreePort returns a loopback port on which no process listens.
+// given contains the ports that FreePort has returned within the last minute.
+var given sync.Map
+
+// FreePort returns a loopback port on which no process listens. It does not return a port again
+// soon, because the server for it may not have started yet.
 func FreePort() (int, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return 0, err
 	}
 	defer listener.Close()
-	return listener.Addr().(*net.TCPAddr).Port, nil
+	port := listener.Addr().(*net.TCPAddr).Port
+	if _, again := given.LoadOrStore(port, true); again {
+		return FreePort()
+	}
+	time.AfterFunc(time.Minute, func() { given.Delete(port) })
+	return port, nil
 }
 
 // Expand replaces {dir}, {port} and {peer} in a command template, and splits it at blanks.

@@ -1,0 +1,49 @@
+package members
+
+import (
+	"fmt"
+	"math/rand/v2"
+	"net"
+	"time"
+)
+
+// lagging listens on port, passes each connection on to target, and delays its data by up to lag.
+// Without that, a member is rarely behind the others, and a fault that needs it shows only now and then.
+func lagging(port, target int, lag time.Duration) (net.Listener, error) {
+	listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+	if err != nil {
+		return nil, err
+	}
+	go func() {
+		for {
+			from, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			to, err := net.Dial("tcp", fmt.Sprintf("127.0.0.1:%d", target))
+			if err != nil {
+				from.Close()
+				continue
+			}
+			go copyLate(to, from, lag)
+			go copyLate(from, to, lag)
+		}
+	}()
+	return listener, nil
+}
+
+func copyLate(to, from net.Conn, lag time.Duration) {
+	defer to.Close()
+	buffer := make([]byte, 1<<20)
+	for {
+		n, err := from.Read(buffer)
+		if err != nil {
+			return
+		}
+		// Half of the data is on time, so that one member often overtakes another.
+		time.Sleep(max(0, rand.N(2*lag)-lag))
+		if _, err := to.Write(buffer[:n]); err != nil {
+			return
+		}
+	}
+}
