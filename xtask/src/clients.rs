@@ -29,11 +29,13 @@ fn java(t: &Runner) -> Option<String> {
     Some(format!("java -cp {}/* Jetcd.java", tools::jars(t, "jetcd", "tests/clients/java")?))
 }
 
-/// `member` is the command that starts one of our members.
-pub(crate) fn run(tally: &mut Tally, member: &Runner) {
+/// `member` is the command that starts one of our members. `lag` is the longest delay of a message
+/// between members.
+pub(crate) fn run(tally: &mut Tally, member: &Runner, lag: &str) {
+    let flags = [&THREE_SECURE[..], &["-lag", lag]].concat();
     for (name, folder, install) in SUITES {
         tally.step(&format!("the unmodified client of {name}"), |t| match install(t) {
-            Some(command) => beside(member, &format!("tests/clients/{folder}"), &THREE_SECURE, &command),
+            Some(command) => beside(member, &format!("tests/clients/{folder}"), &flags, &command),
             None => Outcome::failed("it could not be installed"),
         });
     }

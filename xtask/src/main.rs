@@ -52,7 +52,7 @@ Proofs:
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`
   e2e               etcd's own end-to-end tests, package `common`, with Tenure in place of etcd; needs root
-  clients           the same as the chore `clients`, the Go client with TLS and users, and the Rust client
+  clients           the chore `clients`, ten more rounds with members that lag, the Go client with TLS and users, and the Rust client
   patroni           PostgreSQL under Patroni on three members: switchover, kill -9 of the primary and of the leader
   kubernetes        two API servers of Kubernetes on three members whose leaders are killed; ten minutes to build
   zookeeper         more of the chore `zookeeper`, the tests of more clients, Kafka, HBase, SolrCloud and ClickHouse while members are killed, and the load of both
@@ -136,6 +136,7 @@ fn proof(tally: &mut Tally, name: &str) -> bool {
             clients(tally);
             if build_etcd(tally) {
                 let member = member(tally);
+                (0..10).for_each(|_| clients::run(tally, &member, "30ms"));
                 clients::go(tally, &member);
                 clients::rust(tally, &member);
             }
@@ -289,7 +290,7 @@ fn diff_etcd(tally: &mut Tally, args: &[&str]) {
 
 fn clients(tally: &mut Tally) {
     let member = member(tally);
-    clients::run(tally, &member);
+    clients::run(tally, &member, "0s");
     let subject = tenure(tally);
     tally.step("the unmodified Go client", |t| {
         t.in_folder("tests").with("SUBJECT_CMD", &subject).command("go", &["test", "-count=1", "./clients/..."])

@@ -89,6 +89,7 @@ public class Jetcd {
         equal("1", text(ok(kv.put(key, bytes("2"), PutOption.builder().withPrevKV().build())).getPrevKv().getValue()));
         equal("2", value(prefix + "k"));
         equal("1", text(ok(kv.get(key, GetOption.builder().withRevision(first).build())).getKvs().get(0).getValue()));
+        catchUp();
         equal(2L, ok(kv.get(key, GetOption.builder().withSerializable(true).build())).getKvs().get(0).getVersion());
         equal("2", text(ok(kv.delete(key, DeleteOption.builder().withPrevKV(true).build())).getPrevKvs().get(0).getValue()));
         equal(0L, ok(kv.delete(key)).getDeleted());
@@ -170,6 +171,7 @@ public class Jetcd {
         ok(kv.put(bytes(prefix + "k"), bytes("2")));
         ok(kv.compact(first + 1, CompactOption.builder().withCompactPhysical(true).build()));
         refused("etcdserver: mvcc: required revision has been compacted", kv.compact(first));
+        catchUp();
         CompletableFuture<Void> ended = new CompletableFuture<>();
         try (Watch.Watcher old = etcd.getWatchClient().watch(bytes(prefix + "k"), WatchOption.builder().withRevision(first).build(),
                 Watch.listener(answer -> { }, ended::completeExceptionally))) {
@@ -251,6 +253,7 @@ public class Jetcd {
         ok(cluster.updateMember(added, List.of(URI.create("http://127.0.0.1:8"))));
         refused("can only promote a learner member which is in sync with leader", cluster.promoteMember(added));
         ok(cluster.removeMember(added));
+        catchUp();
         equal(count, ok(cluster.listMember()).getMembers().size());
     }
 
@@ -277,6 +280,7 @@ public class Jetcd {
                     }
                 }
             }
+            catchUp();
             equal(other, ok(maintenance.statusMember(ENDPOINTS[0])).getLeader());
         }
     }
@@ -343,6 +347,16 @@ public class Jetcd {
     static String value(String key) throws Exception {
         var found = ok(etcd.getKVClient().get(bytes(key))).getKvs();
         return found.isEmpty() ? null : text(found.get(0).getValue());
+    }
+
+    /**
+     * Waits until all members have the last write, for calls that do not wait for that themselves. The
+     * client asks the members in turn, and a read waits.
+     */
+    static void catchUp() throws Exception {
+        for (int i = 0; i < ENDPOINTS.length; i++) {
+            value("none");
+        }
     }
 
     static List<String> names(String prefix, Consumer<GetOption.Builder> options) throws Exception {

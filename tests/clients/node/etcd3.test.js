@@ -1,6 +1,8 @@
 // All calls of the unmodified Node.js client `etcd3`. The variables of etcdctl contain the address
 // of the server and the login.
 //
+// The client picks a random member for each call, which may not have the last write yet.
+//
 // Two calls also fail with the real etcd: the client itself does not find `maintenance.hashKV`, so
 // it is left out. `maintenance.snapshot` sends no token, so it is refused if there are users.
 import assert from "node:assert/strict";
@@ -41,8 +43,10 @@ inNamespace("put, get and delete in every form", async (space, prefix) => {
   assert.deepEqual(await space.get("k").buffer(), Buffer.from("17"));
   assert.equal(await etcd.get(`${prefix}k`).string(), "17");
   assert.equal((await space.put("k").value(Buffer.from([0, 255])).getPrevious()).value.toString(), "17");
-  const { kvs: [kv], header } = await space.get("k").serializable(true).exec();
+  const { kvs: [kv], header } = await space.get("k").exec();
   assert.deepEqual([kv.version, kv.value], ["2", Buffer.from([0, 255])]);
+  // A serializable read does not wait until the member has the write.
+  while ((await space.get("k").serializable(true).exec()).kvs[0]?.version !== "2") await sleep(10);
   assert.equal(await space.get("k").revision(kv.create_revision), "17");
   assert.equal(await space.get("k").minModRevision(`${Number(header.revision) + 1}`), null);
   await space.put("k").touch();
@@ -172,7 +176,7 @@ inNamespace("members", async () => {
   await etcd.cluster.memberUpdate({ ID: member.ID, peerURLs: ["http://127.0.0.1:4"] });
   await assert.rejects(etcd.cluster.memberPromote({ ID: member.ID }), /can only promote a learner member which is in sync with leader/);
   await etcd.cluster.memberRemove({ ID: member.ID });
-  assert.equal((await etcd.cluster.memberList({})).members.length, members.length);
+  assert.equal((await etcd.cluster.memberList({ linearizable: true })).members.length, members.length);
 });
 
 inNamespace("maintenance", async space => {
