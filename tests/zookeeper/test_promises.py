@@ -451,7 +451,8 @@ def test_a_member_that_returns_gets_clients_again(start):
         return sum(member is away for _, member in clients) >= 8
 
     until(has_its_share, 90)
-    clients[0][0].must(*[exists(f"/n{n}") for n in range(30)])
+    # Not one of the clients, because more of them may be sent away.
+    Client(away).must(*[exists(f"/n{n}") for n in range(30)])
 
 
 # ---- Too large, or too many
