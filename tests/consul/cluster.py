@@ -11,13 +11,15 @@ import contextlib
 import http.client
 import json
 import os
-import random
+import pathlib
 import shutil
-import socket
 import subprocess
 import sys
 import tempfile
 import time
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from ports import free_port
 
 # What a request raises if the server is away.
 UNREACHABLE = (OSError, http.client.HTTPException)
@@ -76,29 +78,6 @@ def request(address, method, path, body=None, headers=None, timeout=60):
         return Answer(connection)
 
 
-_claims = {}
-
-
-def free_port():
-    """A port that is free for TCP and UDP, and that no parallel test gets.
-
-    A socket in Linux's abstract namespace marks the port as taken, even while its server restarts.
-    The range is below those of the other suites, and below the ports that clients get.
-    """
-    while True:
-        port, claim = random.SystemRandom().randrange(6700, 8300), socket.socket(socket.AF_UNIX)
-        try:
-            claim.bind(f"\0tenure-test-port-{port}")
-            for kind in socket.SOCK_STREAM, socket.SOCK_DGRAM:
-                with socket.socket(type=kind) as probe:
-                    probe.bind(("127.0.0.1", port))
-        except OSError:
-            claim.close()
-            continue
-        _claims[port] = claim
-        return port
-
-
 class Server:
     """A member or an agent. `http`, `dns`, `client` and `peer` are addresses, as host:port."""
 
@@ -154,7 +133,7 @@ class Cluster:
 
     def __init__(self, members=1, args=(), durable=False):
         self.folder = tempfile.mkdtemp(prefix="tenure-consul-")
-        self.servers, self.ports = [], []
+        self.servers = []
         self.members = [Server(self, f"n{at}") for at in range(members)]
         for member in self.members:
             member.command = [*self.command(member, durable), *args]
@@ -170,9 +149,7 @@ class Cluster:
         ]
 
     def address(self):
-        """A free address, which is reserved until the cluster ends."""
-        self.ports.append(free_port())
-        return f"127.0.0.1:{self.ports[-1]}"
+        return f"127.0.0.1:{free_port()}"
 
     def start(self):
         """Starts all members that are not running."""
@@ -227,8 +204,6 @@ class Cluster:
     def close(self):
         for server in self.servers:
             server.kill()
-        while self.ports:
-            _claims.pop(self.ports.pop()).close()
         shutil.rmtree(self.folder, ignore_errors=True)
 
     def __enter__(self):

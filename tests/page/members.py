@@ -4,13 +4,16 @@ import http.client
 import json
 import os
 import pathlib
-import socket
 import subprocess
+import sys
 import tempfile
 import threading
 import time
 import urllib.parse
 import uuid
+
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from ports import free_ports
 
 TENURE = pathlib.Path(os.environ.get("TENURE", pathlib.Path(__file__).parents[2] / "target/debug/tenure")).resolve()
 # Without variables that select another cluster.
@@ -27,24 +30,8 @@ class Refused(Exception):
         self.code = problem.get("code")
 
 
-# If several processes run tests, each uses its own share of the ports.
-WORKERS = int(os.environ.get("PYTEST_XDIST_WORKER_COUNT", 1))
+# The number of this process, if several run tests.
 WORKER = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:])
-
-
-def free_ports(count):
-    """Free ports. They are all open at the same time, so that they differ."""
-    sockets, ports = [], []
-    while len(ports) < count:
-        sockets.append(socket.socket())
-        sockets[-1].bind(("127.0.0.1", 0))
-        port = sockets[-1].getsockname()[1]
-        # The system prefers even ports here.
-        if port // 2 % WORKERS == WORKER:
-            ports.append(port)
-    for one in sockets:
-        one.close()
-    return ports
 
 
 def least(measure, enough, tries=6):

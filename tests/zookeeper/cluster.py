@@ -3,25 +3,17 @@
 TENURE is the path of the tenure binary.
 """
 
-import contextlib
 import os
-import random
+import pathlib
 import shutil
 import socket
 import subprocess
+import sys
 import tempfile
 import time
 
-
-def free_ports(count):
-    """Ports that are free now. The system gives higher ones to clients, which could take them first."""
-    ports = []
-    while len(ports) < count:
-        port = random.randrange(10_000, 32_000)
-        with socket.socket() as it, contextlib.suppress(OSError):
-            it.bind(("127.0.0.1", port))
-            ports += [port] if port not in ports else []
-    return ports
+sys.path.append(str(pathlib.Path(__file__).resolve().parents[1]))
+from ports import free_ports
 
 
 def ask(port, word):
@@ -106,7 +98,10 @@ class Cluster:
         for member in self.members:
             member.run()
         for member in self.members:
-            await_answer(member.port)
+            try:
+                await_answer(member.port)
+            except TimeoutError as error:
+                raise TimeoutError(f"{error}; the logs end with:\n{''.join(self.get_logs())}") from None
 
     def leader(self):
         """The running member that leads; waits for an election."""
