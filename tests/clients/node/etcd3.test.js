@@ -43,10 +43,11 @@ inNamespace("put, get and delete in every form", async (space, prefix) => {
   assert.deepEqual(await space.get("k").buffer(), Buffer.from("17"));
   assert.equal(await etcd.get(`${prefix}k`).string(), "17");
   assert.equal((await space.put("k").value(Buffer.from([0, 255])).getPrevious()).value.toString(), "17");
-  const { kvs: [kv], header } = await space.get("k").exec();
-  assert.deepEqual([kv.version, kv.value], ["2", Buffer.from([0, 255])]);
   // A serializable read does not wait until the member has the write.
-  while ((await space.get("k").serializable(true).exec()).kvs[0]?.version !== "2") await sleep(10);
+  let read;
+  while ((read = await space.get("k").serializable(true).exec()).kvs[0]?.version !== "2") await sleep(10);
+  const { kvs: [kv], header } = read;
+  assert.deepEqual([kv.version, kv.value], ["2", Buffer.from([0, 255])]);
   assert.equal(await space.get("k").revision(kv.create_revision), "17");
   assert.equal(await space.get("k").minModRevision(`${Number(header.revision) + 1}`), null);
   await space.put("k").touch();
