@@ -38,11 +38,11 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 use std::process::{Child, ExitCode, ExitStatus, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::Duration;
 use std::{fs, thread};
 
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::{
     Pid, Signal, WaitOptions, getpgrp, getpid, kill_process, kill_process_group, test_kill_process_group, waitpid,
 };
@@ -835,49 +835,50 @@ pub(crate) fn for_a_shell(words: &[OsString]) -> Option<String> {
 
 /// Passes output on without delay.
 struct Pump {
-    /// A message for each piece that was passed on; closed at the end.
-    passed: mpsc::Receiver<()>,
-    is_writing: Arc<AtomicBool>,
+    thread: thread::JoinHandle<()>,
+    /// Closed when the command has ended.
+    running: io::PipeWriter,
 }
 
 impl Pump {
     fn start(
-        mut from: impl Read + Send + 'static,
+        mut from: impl Read + AsFd + Send + 'static,
         mut to: impl Write + Send + 'static,
         mut tap: Tap,
     ) -> io::Result<Self> {
-        let ((pass, passed), is_writing) = (mpsc::channel(), Arc::new(AtomicBool::new(false)));
-        let writes = Arc::clone(&is_writing);
-        thread::Builder::new().name("output".to_owned()).spawn(move || {
+        let (ended, running) = io::pipe()?;
+        let thread = thread::Builder::new().name("output".to_owned()).spawn(move || {
             let mut buffer = vec![0; 64 << 10];
             loop {
-                match from.read(&mut buffer) {
+                match Self::has_more(&from, &ended).and_then(|more| if more { from.read(&mut buffer) } else { Ok(0) }) {
                     Ok(0) => break,
                     Ok(length) => {
-                        writes.store(true, Ordering::Relaxed);
                         tap(&buffer[..length]);
                         // Even without a reader, the tap still gets everything.
                         let _ = to.write_all(&buffer[..length]).and_then(|()| to.flush());
-                        writes.store(false, Ordering::Relaxed);
-                        let _ = pass.send(());
                     }
                     Err(error) if error.kind() == ErrorKind::Interrupted => {}
                     Err(_) => break,
                 }
             }
         })?;
-        Ok(Self { passed, is_writing })
+        Ok(Self { thread, running })
+    }
+
+    /// Waits until `from` can be read. Returns false if it stays silent after the command's end.
+    /// Only the reading thread can decide this: to any other, a thread that gets no processor looks
+    /// like a silent pipe.
+    fn has_more(from: &impl AsFd, ended: &io::PipeReader) -> io::Result<bool> {
+        let mut pipes = [PollFd::new(from, PollFlags::IN), PollFd::new(ended, PollFlags::IN)];
+        poll(&mut pipes, None)?;
+        let silence = Timespec::try_from(SILENCE).expect("it is short");
+        Ok(poll(&mut pipes[..1], Some(&silence))? > 0)
     }
 
     /// Waits for the end of the output, unless an escaped process holds the pipe.
     fn finish(self) {
-        loop {
-            match self.passed.recv_timeout(SILENCE) {
-                Ok(()) => {}
-                Err(RecvTimeoutError::Timeout) if self.is_writing.load(Ordering::Relaxed) => {}
-                Err(_) => return,
-            }
-        }
+        drop(self.running);
+        let _ = self.thread.join();
     }
 }
 
@@ -889,5 +890,30 @@ mod tests {
     fn exit_codes_are_those_of_a_shell() {
         let code = |status| Ended { status: ExitStatus::from_raw(status), stopped: None, is_interrupted: false }.code();
         assert_eq!((code(3 << 8), code(15)), (3, 143));
+    }
+
+    /// A pipe whose reader stalls before each read, like a thread on a busy machine.
+    struct Stalling(io::PipeReader);
+
+    impl Read for Stalling {
+        fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+            thread::sleep(SILENCE * 2);
+            self.0.read(buffer)
+        }
+    }
+
+    impl AsFd for Stalling {
+        fn as_fd(&self) -> std::os::fd::BorrowedFd<'_> {
+            self.0.as_fd()
+        }
+    }
+
+    #[test]
+    fn output_is_complete_even_if_its_thread_stalls_and_the_pipe_stays_open() {
+        let ((reader, mut writer), (tapped, output)) = (io::pipe().unwrap(), mpsc::channel());
+        writer.write_all(b"receipt").unwrap();
+        let tap = Box::new(move |bytes: &[u8]| tapped.send(bytes.to_vec()).unwrap());
+        Pump::start(Stalling(reader), io::sink(), tap).unwrap().finish();
+        assert_eq!(output.try_recv().unwrap(), b"receipt");
     }
 }
