@@ -8,7 +8,7 @@ use tenure_replica::Millis;
 use crate::clock::now;
 
 /// When the member last had contact with the cluster. Zero if it never had.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Contact(u64);
 
 impl Contact {

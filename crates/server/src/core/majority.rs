@@ -16,6 +16,7 @@ use tokio::sync::watch;
 
 use crate::Context;
 use crate::core::handle::{Failure, Handle};
+use crate::core::identity::Contact;
 
 /// How many checks in a row must find no leader before streams end. Opening them again costs more
 /// than waiting for an election.
@@ -26,7 +27,8 @@ const CHECKS: u32 = 3;
 pub(crate) enum Service {
     #[default]
     Normal,
-    WithoutMajority,
+    /// With the last contact before the loss.
+    WithoutMajority(Contact),
     /// The server is stopping.
     Ending,
 }
@@ -36,13 +38,22 @@ pub(crate) struct Interruption(watch::Receiver<Service>);
 
 impl Interruption {
     pub(crate) fn of(handle: &Handle) -> Self {
+        // The majority may be back already, and the next check up to an election timeout away.
+        let contact = handle.identity.contact();
+        handle.service.send_if_modified(|service| {
+            let is_back = matches!(service, Service::WithoutMajority(last) if contact > *last);
+            if is_back {
+                *service = Service::Normal;
+            }
+            is_back
+        });
         Self(handle.service.subscribe())
     }
 
     /// Returns when the majority is lost or the server stops, or at once if that has happened.
     pub(crate) async fn happens(&mut self) -> Failure {
         match self.0.wait_for(|service| *service != Service::Normal).await.as_deref() {
-            Ok(Service::WithoutMajority) => Failure::Refused(Refusal::NoQuorum),
+            Ok(Service::WithoutMajority(_)) => Failure::Refused(Refusal::NoQuorum),
             _ => Failure::Stopping,
         }
     }
@@ -51,20 +62,6 @@ impl Interruption {
     pub(crate) async fn ends(&mut self) {
         // An error means that the server is gone.
         drop(self.0.wait_for(|service| *service == Service::Ending).await);
-    }
-}
-
-impl Handle {
-    /// Call this when a write was committed. Otherwise a stream that begins now could be ended
-    /// until the next check, because of a majority that is back already.
-    pub(crate) fn note_majority(&self) {
-        self.service.send_if_modified(|service| {
-            let was_lost = *service == Service::WithoutMajority;
-            if was_lost {
-                *service = Service::Normal;
-            }
-            was_lost
-        });
     }
 }
 
@@ -78,16 +75,36 @@ pub(crate) async fn watch_leader(context: Context) {
     let mut missed = 0;
     loop {
         tokio::time::sleep(Duration::from_millis(context.settings.election_ms)).await;
+        let contact = context.identity.contact();
         missed = if context.has_leader() { 0 } else { missed + 1 };
-        let now = if missed >= CHECKS { Service::WithoutMajority } else { Service::Normal };
+        let now = if missed >= CHECKS { Service::WithoutMajority(contact) } else { Service::Normal };
         let is_news = context
             .service
             .send_if_modified(|service| *service != Service::Ending && std::mem::replace(service, now) != now);
-        if is_news && now == Service::WithoutMajority {
+        if is_news && now != Service::Normal {
             tracing::warn!(
                 "this member has lost the majority: its open watches and waits end, and clients must use another member"
             );
             context.handle.give_up_waits().await;
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+    use tenure_machine::LogTime;
+
+    use super::*;
+    use crate::clock::now;
+
+    #[test]
+    fn a_stream_is_served_as_soon_as_the_majority_is_back() {
+        let (handle, _queue) = Handle::unserved(1);
+        let is_ended = || Interruption::of(&handle).happens().now_or_never().is_some();
+        handle.service.send_replace(Service::WithoutMajority(handle.identity.contact()));
+        assert!(is_ended());
+        handle.identity.advance(1, 1, LogTime(0), Some(now()));
+        assert!(!is_ended());
     }
 }

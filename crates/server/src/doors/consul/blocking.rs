@@ -114,9 +114,6 @@ impl Call {
             };
             Problem(StatusCode::TOO_MANY_REQUESTS, format!("too many blocking queries are waiting: {why}"))
         })?;
-        if !is_stale {
-            self.context.note_majority();
-        }
         // An index from the future belongs to another cluster, or to the time before a restore.
         let is_foreign = known > found.revision;
         let (until, before) = (Instant::now() + self.limit(wait), digest(&found.page));
