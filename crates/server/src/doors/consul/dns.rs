@@ -44,6 +44,8 @@ const DATAGRAM_MAX: usize = 65_000;
 const QUESTIONS_MAX: usize = 4_096;
 const CONNECTIONS_MAX: usize = 512;
 const IDLE: Duration = Duration::from_secs(10);
+/// With port 0, how many ports are tried to find one whose number is also free for UDP.
+const PORTS_MAX: usize = 100;
 
 /// How a question has arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -81,13 +83,28 @@ impl DnsPort {
     /// # Errors
     /// If the address is not valid or not free.
     pub async fn bind(address: &str) -> Result<Self, StartError> {
+        Self::bind_with(reach::resolve(address)?, UdpSocket::bind).await
+    }
+
+    async fn bind_with<F: Future<Output = io::Result<UdpSocket>>>(
+        wanted: SocketAddr,
+        mut bind_udp: impl FnMut(SocketAddr) -> F,
+    ) -> Result<Self, StartError> {
         const FLAG: &str = "--dns";
-        let tcp = reach::listen(reach::resolve(address)?, FLAG)?;
-        let address = tcp.local_addr().map_err(StartError::Thread)?;
-        let udp = UdpSocket::bind(address).await.map_err(|error| match error.kind() {
-            io::ErrorKind::AddrInUse => StartError::AddressInUse { address, flag: FLAG },
-            _ => StartError::Listen { address, flag: FLAG, error },
-        })?;
+        // These stay open, so that the system does not choose them again.
+        let mut rejected = Vec::new();
+        let (udp, tcp, address) = loop {
+            let tcp = reach::listen(wanted, FLAG)?;
+            let address = tcp.local_addr().map_err(StartError::Thread)?;
+            match bind_udp(address).await {
+                Ok(udp) => break (udp, tcp, address),
+                Err(error) if error.kind() != io::ErrorKind::AddrInUse => {
+                    return Err(StartError::Listen { address, flag: FLAG, error });
+                }
+                Err(_) if wanted.port() == 0 && rejected.len() < PORTS_MAX => rejected.push(tcp),
+                Err(_) => return Err(StartError::AddressInUse { address, flag: FLAG }),
+            }
+        };
         // Bursts are lost with the default. The system may grant less.
         let _ = socket2::SockRef::from(&udp).set_recv_buffer_size(4 << 20);
         Ok(Self { udp: Arc::new(udp), tcp, address })
@@ -442,6 +459,21 @@ mod tests {
         assert_eq!(of("0a000001.addr.dc1"), Subject::Address([10, 0, 0, 1].into()));
         assert!(["", "dc1", "service", "node.dc1", "_tcp.service"].iter().all(|name| of(name) == Subject::Inner));
         assert!(["web.service.dc2", "web", "xyz.addr", "web.query"].iter().all(|name| of(name) == Subject::Unknown));
+    }
+
+    #[tokio::test]
+    async fn port_zero_skips_numbers_that_are_taken_for_udp() {
+        let mut taken = Vec::new();
+        let bind_udp = |address| {
+            if taken.len() < 3 {
+                // This fails only if another process has taken the port, which is just as good.
+                taken.push((address, std::net::UdpSocket::bind(address)));
+            }
+            UdpSocket::bind(address)
+        };
+        let port = DnsPort::bind_with(([127, 0, 0, 1], 0).into(), bind_udp).await.unwrap();
+        assert!(taken.iter().all(|(address, socket)| socket.is_err() || *address != port.address));
+        assert_eq!([port.udp.local_addr().unwrap(), port.tcp.local_addr().unwrap()], [port.address; 2]);
     }
 
     /// A panic would end the member.
