@@ -455,7 +455,7 @@ impl Client {
     async fn call(&self, plan: Plan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
         let mut tries = Tries { plan, sent: false, why: String::new(), refusals: 0, silences: 0, pause: BACKOFF_MIN };
-        let began = Instant::now();
+        let mut began = Instant::now();
         self.log_in(plan.until).await?;
         loop {
             let (sent_at, turn) = (Instant::now(), self.inner.pipeline.turn());
@@ -482,7 +482,13 @@ impl Client {
                     self.member_answered();
                     return Ok(message);
                 }
-                Ok(Err(Undelivered::NotSent(why))) => tries.why = why,
+                Ok(Err(Undelivered::NotSent(why))) => {
+                    // A member that is slow to connect has not refused, so do not fail fast.
+                    if sent_at.elapsed() >= self.inner.options.connect_timeout {
+                        began = Instant::now();
+                    }
+                    tries.why = why;
+                }
                 Ok(Err(Undelivered::Refused(problem))) => return Err(tries.refused(*problem)),
                 Ok(Err(Undelivered::Broken(why))) => tries.lost(why),
                 Err(_) => {

@@ -80,8 +80,8 @@ mod tests {
         let first = BootTime::now();
         std::thread::sleep(Duration::from_millis(5));
         assert!(BootTime::now().since(first) >= Duration::from_millis(5));
-        let wall = u64::try_from(SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis()).unwrap();
-        let shown = BootTime::now().plus(Duration::from_secs(10)).unix_ms();
-        assert!(shown.abs_diff(wall + 10_000) < 1_000);
+        let wall = || millis(SystemTime::now().duration_since(UNIX_EPOCH).unwrap());
+        let (before, shown, after) = (wall(), BootTime::now().plus(Duration::from_secs(10)).unix_ms(), wall());
+        assert!((before + 9_000..after + 11_000).contains(&shown), "{shown} between {before} and {after}");
     }
 }

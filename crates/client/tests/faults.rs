@@ -9,7 +9,7 @@ use std::collections::HashSet;
 use std::future::IntoFuture as _;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use prost::Message;
@@ -18,8 +18,18 @@ use tenure_client::{
 };
 use tenure_wire::Method as _;
 use tenure_wire::tenure::v1;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::mpsc;
+
+/// Ends a test that hangs.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// The timeout of a call that must succeed at its first try.
+const LONG_MS: u64 = 60_000;
+/// The timeout of a call that must succeed after a try has timed out, which takes a third of it.
+const RETRY_MS: u64 = 9_000;
+/// The TTL of a session that is never renewed, and must not end.
+const TTL_MS: u64 = 600_000;
+const TTL: Duration = Duration::from_millis(TTL_MS);
 
 macro_rules! calls {
     ($($name:ident($request:ident, $reply:ident);)*) => {
@@ -171,10 +181,20 @@ async fn frozen() -> (SocketAddr, TcpListener) {
     (listener.local_addr().unwrap(), listener)
 }
 
+/// An address that refuses connections. While the socket is open, no server gets its port.
+fn unreachable() -> (SocketAddr, TcpSocket) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    (socket.local_addr().unwrap(), socket)
+}
+
 /// Serves calls that do not use the pipeline. `script` returns the first answer for the path of a
 /// method, or `None` to break the connection. Streams stay open.
 async fn serve_paths(script: fn(&str) -> Option<Bytes>) -> SocketAddr {
-    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    serve_paths_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), script)
+}
+
+fn serve_paths_on(listener: TcpListener, script: fn(&str) -> Option<Bytes>) -> SocketAddr {
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
@@ -240,6 +260,12 @@ fn client(addresses: &[SocketAddr], timeout_ms: u64) -> Client {
     Client::with_options(&endpoints, ClientOptions::default().timeout(Duration::from_millis(timeout_ms))).unwrap()
 }
 
+/// A client that waits long for a connection or a response, but not for a member that refuses.
+fn failing_fast(address: SocketAddr) -> Client {
+    let options = ClientOptions::default().timeout(PATIENCE).connect_timeout(PATIENCE).fail_fast();
+    Client::with_options([address.to_string()], options).unwrap()
+}
+
 /// The stream is already closed when the client wants to send its first request. The reason is in
 /// the replies, and must not be reported as a member that cannot be reached.
 #[tokio::test]
@@ -267,7 +293,8 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
         }
     });
     for tries in 1..=20 {
-        let error = client(&[address], 60_000).get("k").await.unwrap_err();
+        let options = ClientOptions::default().timeout(PATIENCE).connect_timeout(PATIENCE);
+        let error = Client::with_options([address.to_string()], options).unwrap().get("k").await.unwrap_err();
         assert_eq!((error.code(), *connections.lock().unwrap()), (Some(Code::Unauthenticated), tries), "{error}");
     }
 }
@@ -283,7 +310,7 @@ async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
         if seen.len() == 1 { Act::Break } else { Act::Answer(put_reply(7, true)) }
     })
     .await;
-    let put = client(&[address], 5_000).put("k", "v").await.unwrap();
+    let put = client(&[address], LONG_MS).put("k", "v").await.unwrap();
     assert_eq!((put.revision, put.replayed), (7, true));
     let ids = ids.lock().unwrap();
     assert_eq!((ids.len(), &ids[0]), (2, &ids[1]));
@@ -291,8 +318,15 @@ async fn a_lost_answer_is_asked_for_again_under_the_same_id() {
 
 #[tokio::test]
 async fn a_change_without_any_answer_is_unknown_and_a_read_is_unavailable() {
-    let address = serve(|_| Act::Break).await;
+    let address = serve(|call| match call {
+        Call::Get(get) if get.key_bytes == "ready"[..] => Act::Answer(Reply::Get(v1::GetReply::default())),
+        _ => Act::Break,
+    })
+    .await;
     let client = client(&[address], 400);
+    // Without a connection, the change might never be sent in this short time.
+    let connected = async { while let Err(Error::Unavailable { .. }) = client.get("ready").await {} };
+    tokio::time::timeout(PATIENCE, connected).await.unwrap();
     let change = client.put("k", "v").await.unwrap_err();
     assert!(matches!(change, Error::Unknown { .. }), "{change}");
     assert_eq!(change.outcome(), Outcome::Unknown);
@@ -302,9 +336,10 @@ async fn a_change_without_any_answer_is_unknown_and_a_read_is_unavailable() {
 
 #[tokio::test]
 async fn a_service_that_cannot_be_reached_was_never_asked() {
-    let unreachable = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let (unreachable, _reserved) = unreachable();
     let error = client(&[unreachable], 300).put("k", "v").await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
+    let error = failing_fast(unreachable).put("k", "v").await.unwrap_err();
     assert!(error.to_string().contains(&unreachable.to_string()), "{error}");
     assert!(Client::connect([unreachable.to_string()]).await.is_err());
 }
@@ -321,8 +356,22 @@ async fn members_that_are_all_frozen_were_never_asked() {
 async fn no_quorum_moves_on_to_the_next_endpoint() {
     let minority = serve(|_| Act::Answer(refusal("NO_QUORUM", v1::Outcome::NotApplied))).await;
     let majority = serve(|_| Act::Answer(put_reply(3, false))).await;
-    assert_eq!(client(&[minority, majority], 5_000).put("k", "v").await.unwrap().revision, 3);
-    let error = client(&[minority], 2_000).put("k", "v").await.unwrap_err();
+    assert_eq!(client(&[minority, majority], LONG_MS).put("k", "v").await.unwrap().revision, 3);
+    let error = failing_fast(minority).put("k", "v").await.unwrap_err();
+    assert!(matches!(error, Error::NotApplied { .. }), "{error}");
+}
+
+/// A last try that timed out would turn a known outcome into an unknown one.
+#[tokio::test]
+async fn no_try_begins_with_too_little_time() {
+    let address = serve(|_| {
+        let (code, outcome) = ("NO_QUORUM".to_owned(), v1::Outcome::NotApplied.into());
+        Act::Answer(Reply::Error(v1::Error { code, outcome, retry_after_ms: TTL_MS * 95 / 100, ..Default::default() }))
+    })
+    .await;
+    let client = client(&[address], TTL_MS);
+    let put = client.put("k", "v").into_future();
+    let error = tokio::time::timeout(PATIENCE, put).await.expect("it waits for another try").unwrap_err();
     assert!(matches!(error, Error::NotApplied { .. }), "{error}");
 }
 
@@ -330,7 +379,7 @@ async fn no_quorum_moves_on_to_the_next_endpoint() {
 async fn a_silent_member_is_given_up_for_the_next_one() {
     let silent = serve(|_| Act::Silence).await;
     let live = serve(|_| Act::Answer(put_reply(3, false))).await;
-    assert_eq!(client(&[silent, live], 3_000).put("k", "v").await.unwrap().revision, 3);
+    assert_eq!(client(&[silent, live], RETRY_MS).put("k", "v").await.unwrap().revision, 3);
 }
 
 #[tokio::test]
@@ -343,12 +392,13 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
         while let Ok((socket, _)) = listener.accept().await {
             let script: Script = Arc::new(Mutex::new(|_: Call| Act::Answer(put_reply(7, false))));
             tokio::spawn(async move {
+                // The slow network.
                 tokio::time::sleep(Duration::from_millis(300)).await;
                 connection(socket, script).await;
             });
         }
     });
-    let options = ClientOptions::default().connect_timeout(Duration::from_millis(200));
+    let options = ClientOptions::default().timeout(PATIENCE).connect_timeout(Duration::from_millis(200));
     let client = Client::with_options([address.to_string()], options).unwrap();
     assert_eq!(client.put("k", "v").await.unwrap().revision, 7);
 }
@@ -366,7 +416,7 @@ async fn a_refusal_carries_its_facts() {
         }))
     })
     .await;
-    let error = client(&[address], 1_000).put("k", "v").require_lock(("l", 812)).await.unwrap_err();
+    let error = client(&[address], LONG_MS).put("k", "v").require_lock(("l", 812)).await.unwrap_err();
     let problem = error.problem().unwrap();
     assert_eq!(
         (problem.code, problem.number("presented"), problem.number("newest")),
@@ -392,7 +442,7 @@ async fn many_callers_share_a_stream_and_each_gets_its_own_answer() {
         _ => Act::Silence,
     })
     .await;
-    let client = client(&[address], 5_000);
+    let client = client(&[address], LONG_MS);
     let tasks: Vec<_> = (0..500_u64)
         .map(|number| {
             let client = client.clone();
@@ -406,54 +456,63 @@ async fn many_callers_share_a_stream_and_each_gets_its_own_answer() {
 
 #[tokio::test]
 async fn a_replayed_create_does_not_lengthen_the_deadline() {
-    let mut tries = 0;
+    let first_try = Arc::new(Mutex::new(None));
+    let seen = Arc::clone(&first_try);
     let address = serve(move |call| match call {
+        Call::SessionCreate(_) if seen.lock().unwrap().is_some() => Act::Answer(created(TTL_MS)),
+        // The first try was accepted, and its answer is lost.
         Call::SessionCreate(_) => {
-            tries += 1;
-            // The first try was accepted, and its answer is lost.
-            if tries == 1 { Act::Silence } else { Act::Answer(created(10_000)) }
+            *seen.lock().unwrap() = Some(BootTime::now());
+            Act::Silence
         }
         _ => Act::Silence,
     })
     .await;
-    let before = BootTime::now();
-    let session = client(&[address], 3_000).session().ttl(Duration::from_secs(10)).await.unwrap();
-    assert!(BootTime::now().since(before) > Duration::from_millis(900), "the first try timed out");
-    let usable = session.deadline().since(before);
-    assert!(usable < Duration::from_millis(8_950), "counted from the first try: {usable:?}");
+    let session = client(&[address], RETRY_MS).session().ttl(TTL).await.unwrap();
+    assert_eq!(session.state(), LeaseState::Safe);
+    let usable = session.deadline().since(first_try.lock().unwrap().unwrap());
+    // The TTL less 1 % for drift and a margin of 10 %.
+    assert!(usable <= TTL * 89 / 100, "counted from the first try: {usable:?}");
 }
 
 #[tokio::test]
 async fn a_session_that_cannot_be_renewed_is_lost_at_its_own_deadline() {
     let address = serve(|call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(1_000)),
+        Call::SessionCreate(_) => Act::Answer(created(4_000)),
         _ => Act::Silence,
     })
     .await;
     let before = BootTime::now();
-    let session = client(&[address], 5_000).session().ttl(Duration::from_secs(1)).await.unwrap();
-    assert_eq!(session.state(), LeaseState::Safe);
+    // The session must still be alive when its creation returns, even on a busy machine.
+    let session = client(&[address], LONG_MS).session().ttl(Duration::from_secs(4)).await.unwrap();
+    let usable = Duration::from_millis(3_560);
+    assert!(session.deadline() <= BootTime::now().plus(usable));
     let mut states = session.states();
-    let reason = tokio::time::timeout(Duration::from_secs(3), session.lost()).await.unwrap();
+    let reason = tokio::time::timeout(PATIENCE, session.lost()).await.unwrap();
     assert!(matches!(reason, LostReason::DeadlinePassed { .. }), "{reason}");
     let after = BootTime::now().since(before);
-    assert!(after >= Duration::from_millis(780) && after < Duration::from_millis(950), "{after:?}");
+    assert!(after >= usable, "{after:?}");
+    // Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+    if std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1") {
+        assert!(after < usable + Duration::from_millis(160), "{after:?}");
+    }
     assert!(matches!(session.check(), Err(Error::Lost(_))));
     assert_eq!(*states.borrow_and_update(), LeaseState::Lost);
-    // The loss is reported only once.
-    assert!(tokio::time::timeout(Duration::from_millis(100), states.changed()).await.is_err());
     assert!(matches!(session.lock("l").await, Err(Error::Lost(_))), "a lost session requests nothing");
+    // Let the task that keeps the session run once more.
+    tokio::time::sleep(Duration::from_millis(20)).await;
+    assert!(!states.has_changed().unwrap(), "the loss is reported only once");
 }
 
 #[tokio::test]
 async fn renewals_keep_a_session_and_the_word_of_the_service_ends_it() {
     let mut renewals = 0;
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(1_000)),
+        Call::SessionCreate(_) => Act::Answer(created(6_000)),
         Call::SessionRenew(_) => {
             renewals += 1;
-            if renewals <= 5 {
-                Act::Answer(renewed(1_000))
+            if renewals <= 2 {
+                Act::Answer(renewed(6_000))
             } else {
                 Act::Answer(refusal("SESSION_EXPIRED", v1::Outcome::NotApplied))
             }
@@ -462,18 +521,24 @@ async fn renewals_keep_a_session_and_the_word_of_the_service_ends_it() {
     })
     .await;
     let before = BootTime::now();
-    let session = client(&[address], 5_000).session().ttl(Duration::from_secs(1)).await.unwrap();
+    // A shorter session would be lost if this process were delayed for three seconds.
+    let session = client(&[address], LONG_MS).session().ttl(Duration::from_secs(6)).await.unwrap();
     assert_eq!(session.lost().await, LostReason::EndedByServer);
     let lived = BootTime::now().since(before);
-    assert!(lived > Duration::from_millis(1_500), "five renewals of a third of a second: {lived:?}");
+    assert!(lived > Duration::from_millis(5_340), "it has outlived its first deadline: {lived:?}");
 }
 
 /// The grant arrives only in the answer to the cancellation.
 #[tokio::test]
 async fn a_grant_to_a_caller_that_left_is_given_back() {
+    let (acquire_sent, mut acquires) = mpsc::unbounded_channel();
     let (release_sent, mut released) = mpsc::unbounded_channel();
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(10_000)),
+        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
+        Call::LockAcquire(_) => {
+            acquire_sent.send(()).unwrap();
+            Act::Silence
+        }
         Call::LockCancel(_) => {
             let granted = v1::LockAcquireReply { token: 41, session: 5, ..Default::default() };
             let result = Some(v1::lock_cancel_reply::Result::Granted(granted));
@@ -486,11 +551,12 @@ async fn a_grant_to_a_caller_that_left_is_given_back() {
         _ => Act::Silence,
     })
     .await;
-    let session = client(&[address], 5_000).session().ttl(Duration::from_secs(10)).await.unwrap();
-    let waiting =
-        tokio::time::timeout(Duration::from_millis(100), session.lock("l").wait(Duration::from_secs(30)).into_future());
-    assert!(waiting.await.is_err());
-    assert_eq!(tokio::time::timeout(Duration::from_secs(2), released.recv()).await.unwrap(), Some(41));
+    let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
+    tokio::select! {
+        result = session.lock("l").wait(TTL).into_future() => panic!("{result:?}"),
+        _ = acquires.recv() => {}
+    }
+    assert_eq!(tokio::time::timeout(PATIENCE, released.recv()).await.unwrap(), Some(41));
 }
 
 /// Some threads, such as those of rayon, have no runtime.
@@ -498,7 +564,7 @@ async fn a_grant_to_a_caller_that_left_is_given_back() {
 async fn a_guard_that_is_dropped_on_a_plain_thread_frees_its_lock() {
     let (release_sent, mut released) = mpsc::unbounded_channel();
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(10_000)),
+        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
         Call::LockAcquire(_) => {
             Act::Answer(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
         }
@@ -509,24 +575,25 @@ async fn a_guard_that_is_dropped_on_a_plain_thread_frees_its_lock() {
         _ => Act::Silence,
     })
     .await;
-    let session = client(&[address], 5_000).session().ttl(Duration::from_secs(10)).await.unwrap();
+    let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
     let guard = session.lock("l").await.unwrap();
     std::thread::spawn(move || drop(guard)).join().unwrap();
-    assert_eq!(tokio::time::timeout(Duration::from_secs(2), released.recv()).await.unwrap(), Some(8));
+    assert_eq!(tokio::time::timeout(PATIENCE, released.recv()).await.unwrap(), Some(8));
 }
 
 #[tokio::test]
 async fn what_a_leader_has_done_is_returned_though_its_resigning_is_not_answered() {
     let address = serve(|call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(10_000)),
+        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
         Call::LockAcquire(_) => {
             Act::Answer(Reply::LockAcquire(v1::LockAcquireReply { token: 8, session: 5, ..Default::default() }))
         }
         _ => Act::Silence,
     })
     .await;
-    let client = client(&[address], 900);
-    let session = client.session().ttl(Duration::from_secs(10)).await.unwrap();
+    // The release takes this whole time, and the other calls must succeed within it.
+    let client = client(&[address], 4_000);
+    let session = client.session().ttl(TTL).await.unwrap();
     assert_eq!(session.lock("e").lead(|_| async { "done" }).await.unwrap(), "done");
 }
 
@@ -535,7 +602,7 @@ async fn a_waiting_acquire_survives_a_broken_stream_with_its_id_and_owner() {
     let requests = Arc::new(Mutex::new(Vec::new()));
     let seen = Arc::clone(&requests);
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(10_000)),
+        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
         Call::LockAcquire(acquire) => {
             let mut seen = seen.lock().unwrap();
             seen.push(acquire);
@@ -550,8 +617,8 @@ async fn a_waiting_acquire_survives_a_broken_stream_with_its_id_and_owner() {
         _ => Act::Silence,
     })
     .await;
-    let session = client(&[address], 5_000).session().ttl(Duration::from_secs(10)).await.unwrap();
-    let guard = session.lock("l").wait(Duration::from_secs(5)).await.unwrap();
+    let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
+    let guard = session.lock("l").wait(PATIENCE).await.unwrap();
     assert_eq!(guard.token(), 8);
     guard.release().await.unwrap();
     let requests = requests.lock().unwrap();
@@ -563,7 +630,7 @@ async fn guards_of_one_session_are_owners_of_their_own() {
     let owners = Arc::new(Mutex::new(HashSet::new()));
     let seen = Arc::clone(&owners);
     let address = serve(move |call| match call {
-        Call::SessionCreate(_) => Act::Answer(created(10_000)),
+        Call::SessionCreate(_) => Act::Answer(created(TTL_MS)),
         Call::LockAcquire(acquire) => {
             seen.lock().unwrap().insert(acquire.owner_id);
             Act::Answer(refusal("HELD", v1::Outcome::NotApplied))
@@ -571,7 +638,7 @@ async fn guards_of_one_session_are_owners_of_their_own() {
         _ => Act::Silence,
     })
     .await;
-    let session = client(&[address], 5_000).session().ttl(Duration::from_secs(10)).await.unwrap();
+    let session = client(&[address], LONG_MS).session().ttl(TTL).await.unwrap();
     for _ in 0..2 {
         assert_eq!(session.lock("l").await.unwrap_err().code(), Some(Code::Held));
     }
@@ -584,37 +651,37 @@ async fn guards_of_one_session_are_owners_of_their_own() {
 
 #[tokio::test]
 async fn a_read_goes_past_a_frozen_member_and_then_begins_behind_it() {
-    let ((stopped, _held), live) = (frozen().await, serve_paths(live).await);
-    let client = client(&[stopped, live], 3_000);
+    let ((stopped, listener), live) = (frozen().await, serve_paths(live).await);
+    let client = client(&[stopped, live], RETRY_MS);
     client.read(v1::QueueGetRequest::default()).await.unwrap();
-    let before = Instant::now();
-    client.read(v1::QueueGetRequest::default()).await.unwrap();
-    assert!(
-        before.elapsed() < Duration::from_millis(800),
-        "it has called the frozen member again: {:?}",
-        before.elapsed()
-    );
+    // The frozen member wakes up, and its responses differ from those of the other.
+    serve_paths_on(listener, |_| {
+        Some(frame(&v1::QueueGetReply { queue: Some(v1::Queue::default()), ..Default::default() }))
+    });
+    let reply = client.read(v1::QueueGetRequest::default()).await.unwrap();
+    assert_eq!(reply.queue, None, "it has called the frozen member again");
 }
 
 #[tokio::test]
 async fn a_watch_and_a_cache_go_past_a_frozen_member() {
     let ((stopped, _held), live) = (frozen().await, serve_paths(live).await);
-    client(&[stopped, live], 3_000).watch("k").await.unwrap();
-    let followed = client(&[stopped, live], 3_000).registry().follow("web").await.unwrap();
-    assert_eq!(followed.now().index, 7);
+    let (watcher, registry) = (client(&[stopped, live], RETRY_MS), client(&[stopped, live], RETRY_MS).registry());
+    let (watch, followed) = tokio::join!(watcher.watch("k").into_future(), registry.follow("web").into_future());
+    watch.unwrap();
+    assert_eq!(followed.unwrap().now().index, 7);
 }
 
 #[tokio::test]
 async fn a_read_goes_on_where_the_connection_broke_under_it() {
     let (killed, live) = (serve_paths(|_| None).await, serve_paths(live).await);
-    client(&[killed, live], 3_000).read(v1::QueueGetRequest::default()).await.unwrap();
+    client(&[killed, live], LONG_MS).read(v1::QueueGetRequest::default()).await.unwrap();
     let error = client(&[killed], 300).read(v1::QueueGetRequest::default()).await.unwrap_err();
     assert!(matches!(error, Error::Unavailable { .. }), "{error}");
 }
 
 #[tokio::test]
 async fn settings_begin_with_their_default_where_nobody_has_others() {
-    let address = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap();
+    let (address, _reserved) = unreachable();
     let settings = client(&[address], 300).follow_config("limit").default("10");
     let settings = settings.open(|content| Some(content.to_vec())).await.unwrap();
     assert_eq!((settings.get().as_slice(), settings.is_stale()), (b"10".as_slice(), true));
@@ -638,7 +705,7 @@ async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_el
         match call.method.as_str() {
             "/tenure.v1.Services/Register" => {
                 seen.push(v1::ServiceRegisterRequest::decode(call.body).unwrap().request.unwrap());
-                let token = [5, 0, 9][seen.len() - 1];
+                let token = [5, 0, 9][seen.len().min(3) - 1];
                 if token == 0 {
                     return Act::Silence;
                 }
@@ -660,17 +727,17 @@ async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_el
         }
     })
     .await;
-    let registry = client(&[address], 5_000).registry();
+    let registry = client(&[address], LONG_MS).registry();
     let check = ServiceCheck::ttl(Duration::from_millis(600));
     let kept = registry.register("web", "a", "10.0.0.1", 80).check(check).await.unwrap();
     tokio::select! {
         () = kept.replaced() => panic!("it took its own registration for that of another process"),
-        beat = tokio::time::timeout(Duration::from_secs(5), beats.recv()) => beat.unwrap().unwrap(),
+        beat = tokio::time::timeout(PATIENCE, beats.recv()) => beat.unwrap().unwrap(),
     }
     assert_eq!(kept.token(), 9);
     let registered = registered.lock().unwrap();
-    assert_eq!(registered.len(), 3);
-    assert_eq!(registered[1].id, registered[2].id);
+    // On a busy machine, a try that got a response may have timed out, too.
+    assert!(registered.len() >= 3 && registered[2..].iter().all(|retry| retry.id == registered[1].id));
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -697,7 +764,7 @@ async fn work_whose_outcome_is_unknown_is_not_free_for_the_next_caller() {
         _ => Act::Silence,
     })
     .await;
-    let records = client(&[address], 5_000).idempotent("");
+    let records = client(&[address], LONG_MS).idempotent("");
     let unknown = || Error::Unknown { request: "put", why: "no answer".to_owned() };
     let failures: [(Failure, How); 3] = [
         (unknown().into(), How::Unknown(true)),
