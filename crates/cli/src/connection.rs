@@ -349,6 +349,12 @@ impl Common {
         })
     }
 
+    /// Stretches a short time limit by the factor by which `--command-timeout` exceeds its default.
+    /// Otherwise a slow server would not get the last request of a command, such as a release.
+    pub(crate) fn stretched(&self, limit: Duration) -> Duration {
+        limit.mul_f64((self.command_timeout.as_secs_f64() / 5.0).clamp(1.0, 60.0))
+    }
+
     /// A client for a command that does one thing. Its first request fails quickly if it reaches no
     /// server or no majority. Later requests are retried until the command timeout, because then
     /// there is a result to deliver.
@@ -543,11 +549,11 @@ fn ask(question: &str, is_secret: bool) -> Result<String, Failure> {
         // Backspace removes a whole character.
         modes.input_modes |= InputModes::IUTF8;
     }
-    terminal.write_all(escaped(question, &['\n']).as_bytes())?;
+    // This comes before the question, so that a quick reply is neither echoed nor discarded.
     tcsetattr(&terminal, OptionalActions::Flush, &modes).map_err(io::Error::from)?;
     let mut typed = [0; 4_096];
     // A terminal returns one line at a time.
-    let read = terminal.read(&mut typed);
+    let read = terminal.write_all(escaped(question, &['\n']).as_bytes()).and_then(|()| terminal.read(&mut typed));
     let _ = tcsetattr(&terminal, OptionalActions::Now, &before);
     if is_secret {
         terminal.write_all(b"\n")?;

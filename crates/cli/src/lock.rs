@@ -337,7 +337,7 @@ fn without_password(word: &str) -> String {
 }
 
 /// Releases the lock after the command. Fails if it was lost before the command ended.
-async fn conclude(guard: LockGuard, lost_code: u8, ended: Ended) -> Done {
+async fn conclude(common: &Common, guard: LockGuard, lost_code: u8, ended: Ended) -> Done {
     let what = format!("lock `{}` (token {})", guard.name(), guard.token());
     let lost = |when: &str, why: &dyn fmt::Display, hint: &str| {
         Err(Failure::new(lost_code, format!("{what} was lost {when}: {why}")).hint(hint))
@@ -348,7 +348,7 @@ async fn conclude(guard: LockGuard, lost_code: u8, ended: Ended) -> Done {
         return lost("while the command ran", why, hint);
     }
     let patience = if ended.is_interrupted || ended.is_cut_off() { GOODBYE_AFTER_A_SIGNAL } else { GOODBYE };
-    match timeout(patience, guard.release()).await {
+    match timeout(common.stretched(patience), guard.release()).await {
         Ok(Ok(())) => {}
         Ok(Err(error))
             if matches!(error, Error::Lost(_)) || matches!(error.code(), Some(Code::Fenced | Code::SessionExpired)) =>
@@ -392,7 +392,7 @@ impl Locked<'_> {
         };
         let done = work.await;
         // If this message is lost, the session ends after its TTL.
-        let _ = timeout(END_OF_SESSION, session.end()).await;
+        let _ = timeout(common.stretched(END_OF_SESSION), session.end()).await;
         done
     }
 
@@ -464,7 +464,7 @@ impl Locked<'_> {
             never = yielding, if self.yields => match never {},
         };
         let guard = Arc::into_inner(guard).expect("the supervisor of the command has ended with it");
-        conclude(guard, self.hold.lost_code, ended).await
+        conclude(common, guard, self.hold.lost_code, ended).await
     }
 }
 
@@ -472,6 +472,10 @@ impl Locked<'_> {
 async fn reason(client: &Client, name: &str, session: u64) -> Option<Reason> {
     let info = client.lock_info(name).await.ok()?;
     let place = info.waiters.iter().find(|waiter| waiter.session == session).map(|waiter| waiter.position);
+    // The request has not reached the queue yet. A line without the position would stay in a log.
+    if place.is_none() && info.waiters.len() as u64 == info.waiter_count {
+        return None;
+    }
     let place = place.map_or_else(String::new, |place| format!("; place {place} of {}", info.waiter_count));
     let (holder, held_ms) = holders(&info)?;
     Some(Reason { holder, since: Some(Duration::from_millis(held_ms)), detail: place })

@@ -357,13 +357,15 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
         .note(args.by.clone().unwrap_or_else(myself));
     let of_any_command = records.clone();
     let records = records.set_if(!args.any_command && !words.is_empty(), |it| it.fingerprint(Fingerprint::of(words)));
+    // Without a wait, a slow server would make this run report that it waits for its own attempt.
+    let quiet = args.quiet || args.wait.is_zero();
     let begin = async || {
-        let begun = begin(&records, key, scope, args.quiet).await;
+        let begun = begin(&records, key, scope, quiet).await;
         let is_mismatch = begun.as_ref().is_err_and(|failure| failure.exit == exit::MISMATCH);
         // `tenure once KEY` without a command may have stored the record.
         let is_mark = |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
         if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
-            return begin(&of_any_command, key, scope, args.quiet).await;
+            return begin(&of_any_command, key, scope, quiet).await;
         }
         begun
     };

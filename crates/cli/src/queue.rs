@@ -459,8 +459,8 @@ async fn work(common: &Common, args: WorkArgs) -> Done {
             signal = signals.next() => match signal {
                 Signal::INT | Signal::TERM if stopping.borrow().is_none() => {
                     let time = if signal == Signal::INT { FOR_EVER } else { args.grace };
-                    err!("stopping: finishing the running jobs (Ctrl-C again stops and releases them)");
                     stopping.send_replace(Some(Instant::now() + time));
+                    err!("stopping: finishing the running jobs (Ctrl-C again stops and releases them)");
                 }
                 Signal::INT | Signal::TERM | Signal::HUP | Signal::QUIT => {
                     err!("stopping at once: stopping and releasing the running jobs");

@@ -119,7 +119,7 @@ async fn take_hold(common: &Common, client: &Client, take: &ReserveArgs) -> Done
     if take.run.is_empty() {
         let hold = tokio::select! {
             hold = hold => hold?,
-            code = end_requested() => return Err(left(client, Failure::new(code, "")).await),
+            code = end_requested() => return Err(left(common, client, Failure::new(code, "")).await),
         };
         let (id, token) = (hold.id(), hold.token());
         hold.forget();
@@ -131,15 +131,15 @@ async fn take_hold(common: &Common, client: &Client, take: &ReserveArgs) -> Done
     let mut signals = Signals::catch()?;
     let hold = match signals.or_end(hold).await {
         Ok(hold) => hold?,
-        Err(stopped) => return Err(left(client, stopped).await),
+        Err(stopped) => return Err(left(common, client, stopped).await),
     };
     run_under(common, client, take, hold, &mut signals).await
 }
 
 /// Returns this failure, but first cancels the wait. Otherwise, it would block the next waiters,
 /// and could then get units that no one uses.
-async fn left(client: &Client, stopped: Failure) -> Failure {
-    let _ = timeout(GOODBYE, client.reservations_returned()).await;
+async fn left(common: &Common, client: &Client, stopped: Failure) -> Failure {
+    let _ = timeout(common.stretched(GOODBYE), client.reservations_returned()).await;
     stopped
 }
 

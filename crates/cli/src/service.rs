@@ -179,7 +179,7 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
             // remove it.
             if let Err(stopped) = signals.or_end(std::future::ready(())).await {
                 if let Some(registered) = registered {
-                    let _ = timeout(GOODBYE, leave(registered)).await;
+                    let _ = timeout(common.stretched(GOODBYE), leave(registered)).await;
                 }
                 return Err(stopped);
             }
@@ -191,7 +191,7 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
                 // If this program runs under a lock, the variables have the token of that lock.
                 None => command.env("TENURE_TOKEN", "").env("TENURE_ISSUER", ""),
             };
-            run_registered(&registry, registered, register, command, &mut signals).await
+            run_registered(common, &registry, registered, register, command, &mut signals).await
         }
     }
 }
@@ -260,6 +260,7 @@ async fn watch(registry: &Registry, filter: &Filter) -> Done {
 /// Runs a command, and keeps its registration. `register` is called later if no server has answered
 /// yet.
 async fn run_registered(
+    common: &Common,
     registry: &Registry,
     mut registered: Option<Registered>,
     register: impl AsyncFn() -> Result<Registered, Error>,
@@ -300,7 +301,7 @@ async fn run_registered(
         }
     };
     if let Some(leaving) = leaving.or(registered.take().map(leave))
-        && timeout(GOODBYE, leaving).await.is_err()
+        && timeout(common.stretched(GOODBYE), leaving).await.is_err()
     {
         err!("warning: the registration was not removed (no answer); it ends with its check or its ttl");
     }
