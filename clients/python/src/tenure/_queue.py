@@ -18,7 +18,6 @@ import json
 import math
 import secrets
 import threading
-import time
 from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
 
 from ._core import PAUSE_MIN, Core, Json, milliseconds, payload, read_payload
@@ -235,8 +234,9 @@ class WorkerBase(HasCore):
             try:
                 yield Do(lambda: self._handle(job))
             finally:
-                self._running.discard(job)
+                # In this order, or `run` could find no handler and no time left for the report.
                 self._quiet_since = now()
+                self._running.discard(job)
         except Exception as error:
             is_decision = isinstance(error, (Retry, Reject))
             if job._is_left and not is_decision:
@@ -309,10 +309,10 @@ class Worker(WorkerBase):
             finally:
                 ended.release()
 
-        for number in range(self._concurrency):
-            threading.Thread(target=one, name=f"tenure-worker-{number}", daemon=True).start()
         left = self._concurrency
         try:
+            for number in range(self._concurrency):
+                threading.Thread(target=one, name=f"tenure-worker-{number}", daemon=True).start()
             while left and self._has_time(math.inf):
                 left -= ended.acquire(timeout=0.02 if self._stopping else 0.2)
         except BaseException:  # Ctrl-C or a signal.
@@ -321,12 +321,13 @@ class Worker(WorkerBase):
                 left -= ended.acquire(timeout=0.02)
             # Threads cannot be stopped from outside. But `check` raises in them, and they have a
             # moment to report. Otherwise the job is delivered again after its visibility.
-            for job in list(self._running):
+            running = list(self._running)
+            for job in running:
                 job._is_left = True
                 job._lease.end("the worker has stopped")
             end = now() + REPORT_PATIENCE
-            while self._running and now() < end:
-                time.sleep(0.02)
+            while running and left and now() < end:
+                left -= ended.acquire(timeout=0.02)
             raise
         finally:
             self._report_later()
