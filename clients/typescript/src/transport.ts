@@ -267,9 +267,13 @@ export class Server {
       this.#dispatch(pool);
     };
 
-    const connecting = setTimeout(drop, CONNECT_MS, "it does not accept connections");
+    let isConnected = false;
+    // Timers run before I/O. If this process was busy, it has not seen the connection yet.
+    const giveUp = () => setImmediate(() => isConnected || drop("it does not accept connections"));
+    const connecting = setTimeout(giveUp, CONNECT_MS);
     // Nothing is sent before there is a connection, or before the TLS handshake.
     socket.once(this.#tls ? "secureConnect" : "connect", () => {
+      isConnected = true;
       clearTimeout(connecting);
       if (!socket.destroyed) send(first);
     });
