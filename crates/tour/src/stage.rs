@@ -3,6 +3,7 @@
 //! The member has its log on disk, and listens on a free port of the loopback interface. Its folder
 //! is removed at the end. No story reads `TENURE_ENDPOINTS`, so none can touch another cluster.
 
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,6 +12,7 @@ use anyhow::{Context as _, Result};
 use tempfile::TempDir;
 use tenure_client::{Client, ClientOptions};
 use tenure_server::{Config, Server};
+use tokio::net::TcpSocket;
 use tokio::sync::{oneshot, watch};
 
 use crate::scene::{Kind, Scene, Step, Tone};
@@ -26,6 +28,7 @@ pub struct Stage {
 
 struct Inner {
     member: Server,
+    _peer_port: TcpSocket,
     client: Client,
     folder: TempDir,
     began: Instant,
@@ -46,21 +49,27 @@ pub fn clean_up() {
     }
 }
 
-/// A port for other members. The default port may belong to the user's own server, and a member
-/// that joins with a token of this stage would connect to that.
-fn free_address() -> Result<String> {
-    Ok(std::net::TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string())
+/// A free address, and a socket that reserves it. The socket does not listen: connections are
+/// refused, and no other program gets the port, but a listener with `SO_REUSEADDR` can bind it.
+pub(crate) fn reserve_address() -> Result<(SocketAddr, TcpSocket)> {
+    let socket = TcpSocket::new_v4()?;
+    socket.set_reuseaddr(true)?;
+    socket.bind(([127, 0, 0, 1], 0).into())?;
+    Ok((socket.local_addr()?, socket))
 }
 
 impl Stage {
     pub async fn open(listener: Listener) -> Result<Self> {
         let folder = tempfile::Builder::new().prefix("tenure-tour-").tempdir()?;
         FOLDERS.lock().unwrap_or_else(PoisonError::into_inner).push(folder.path().to_owned());
+        // The default peer port may belong to the user's own server, and a member that joins with a
+        // token of this stage would connect to that.
+        let (peer_address, _peer_port) = reserve_address()?;
         let config = Config {
             name: "tour".to_owned(),
             data_dir: folder.path().join("data"),
             listen: "127.0.0.1:0".to_owned(),
-            peer_listen: free_address()?,
+            peer_listen: peer_address.to_string(),
             // Short, so that a lease can last only one second.
             tick: Duration::from_millis(20),
             election_timeout: Duration::from_millis(200),
@@ -70,7 +79,9 @@ impl Stage {
         let member = Server::start(config).await.context("the member of the tour does not start")?;
         let client = client(&member)?;
         let scene = Mutex::default();
-        Ok(Self { inner: Arc::new(Inner { member, client, folder, began: Instant::now(), scene, listener }) })
+        Ok(Self {
+            inner: Arc::new(Inner { member, _peer_port, client, folder, began: Instant::now(), scene, listener }),
+        })
     }
 
     /// Stops the member, and returns the events.
@@ -135,7 +146,7 @@ impl Stage {
 }
 
 fn client(member: &Server) -> Result<Client> {
-    let options = ClientOptions::default().timeout(Duration::from_secs(10));
+    let options = ClientOptions::default().timeout(Duration::from_secs(60));
     Ok(Client::with_options([member.address().to_string()], options)?)
 }
 

@@ -24,10 +24,8 @@ async fn shows(name: &str) {
     let run = run.await.unwrap_or_else(|error| panic!("{error:#}"));
     fits_a_terminal(&Colours(false).story(&run, "127.0.0.1:65535"));
     run.acts.iter().for_each(|played| has_clear_words(&played.scene));
-    match &run.skipped {
-        Some(why) => println!("{name} is skipped: {why}"),
-        None => is_in_the_book(run),
-    }
+    assert_eq!(run.skipped, None, "{name} cannot run on this machine");
+    is_in_the_book(run);
 }
 
 /// A terminal breaks a longer line wherever it ends, even in a word.
@@ -95,8 +93,9 @@ fn without_numbers(text: &str) -> String {
 }
 
 macro_rules! stories {
-    ($($test:ident)*) => {
+    ($($(#[$need:meta])? $test:ident)*) => {
         $(#[test]
+        $(#[$need])?
         fn $test() {
             shows(&stringify!($test).replace('_', "-"));
         })*
@@ -131,5 +130,6 @@ stories! {
     sick_instance
     partition
     how_many_members
+    #[ignore = "needs PostgreSQL"]
     plain_database
 }

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use tenure_client::{Client, Code, EventKind};
+use tenure_client::{Client, Code, EventKind, v1};
 
 use crate::{Ending, Lane, Stage, Tone};
 
@@ -11,7 +11,8 @@ story!("dead-holder", plain_key(), lease(), short_lease(), renewed_lease());
 
 /// A plain key that is used as a lock.
 const KEY: &str = "locks/salaries";
-const LEASE: Duration = Duration::from_secs(1);
+/// The lease of a server that is alive. Even a busy machine can renew it in time.
+const LEASE: Duration = Duration::from_secs(3);
 const TRIES: u32 = 20;
 
 async fn plain_key(stage: Stage) -> Result<Ending> {
@@ -35,10 +36,10 @@ async fn plain_key(stage: Stage) -> Result<Ending> {
 async fn lease(stage: Stage) -> Result<Ending> {
     let (first, second, mut bank) = (stage.lane("server 1"), stage.lane("server 2"), Bank::new(&stage));
     let dies = |client: Client| async move {
-        let session = client.session().ttl(LEASE).await?;
-        let lock = session.lock("salaries").await?;
-        // A server that dies does not release its lock.
-        std::mem::forget((lock, session));
+        // One commit creates the lease and takes the lock. A server that dies does not release it.
+        client
+            .change(v1::LockAcquireRequest { name: "salaries".to_owned(), ttl_ms: 1_000, ..Default::default() })
+            .await?;
         Ok(())
     };
     stage.process(dies).await?;
@@ -60,7 +61,7 @@ async fn short_lease(stage: Stage) -> Result<Ending> {
     let written = write_key(client, session.id()).await?.context("the lock is taken")?;
     session.leave_on_drop();
     drop(session); // From here on, the lease is not renewed.
-    first.state(Tone::Held, "has the lock for 1 s");
+    first.state(Tone::Held, "has the lock for 3 s");
     let first_must_pay = bank.payments == 0;
     first.mark(Tone::Plain, "not paid yet: begins");
     second.state(Tone::Waiting, "waits for the lock");
@@ -87,9 +88,9 @@ async fn renewed_lease(stage: Stage) -> Result<Ending> {
     first.state(Tone::Held, "has the lock and renews it");
     first.mark(Tone::Plain, "not paid yet: begins");
     second.state(Tone::Waiting, "waits for the lock");
-    let waited = other.lock("salaries").wait(LEASE * 3 / 2).await;
+    let waited = other.lock("salaries").wait(LEASE * 4 / 3).await;
     ensure!(waited.is_err_and(|error| error.code() == Some(Code::TimeoutWaiting)), "two servers have the lock");
-    second.mark(Tone::Waiting, "still waits after 1.5 s");
+    second.mark(Tone::Waiting, "still waits after 4 s");
     bank.pay(&first);
     lock.release().await?;
     first.idle("done");

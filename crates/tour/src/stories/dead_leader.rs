@@ -9,13 +9,15 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
+use crate::stage::reserve_address;
 use crate::{Ending, Signal, Stage, Tone};
 
 story!("dead-leader", play(false), play(true));
 
 /// The address of the leader.
 const KEY: &str = "taxis/leader";
-const LEASE: Duration = Duration::from_secs(1);
+/// Even a busy machine can renew this lease in time.
+const LEASE: Duration = Duration::from_secs(3);
 const CUSTOMERS: u64 = 20;
 
 async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
@@ -23,12 +25,14 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     let (key, customers) = (stage.lane("key"), stage.lane("customers"));
     let (leads, dies) = (Signal::default(), Signal::default());
     let client = stage.client();
+    // Otherwise another program could get the address of the dead server.
+    let (address, _reservation) = reserve_address()?;
 
     let mut server = pin!(stage.process({
         let (leads, dies) = (leads.clone(), dies.clone());
         move |client| async move {
             let session = client.session().ttl(LEASE).await?;
-            let phone = TcpListener::bind("127.0.0.1:0").await?;
+            let phone = TcpListener::bind(address).await?;
             let bound_to = if ends_with_session { session.id() } else { 0 };
             client.put(KEY, phone.local_addr()?.to_string()).session(bound_to).await?;
             leads.fire();
@@ -52,7 +56,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     first.state(Tone::Over, "dead");
     ensure!(!order(client).await?, "the dead leader answers");
     customers.sends(&first, Tone::Waiting, "no answer");
-    let change = timeout(if ends_with_session { LEASE * 20 } else { LEASE * 3 / 2 }, changes.next()).await;
+    let change = timeout(if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 }, changes.next()).await;
     let phone = TcpListener::bind("127.0.0.1:0").await?;
     if let Ok(change) = change {
         ensure!(change.context("the watch has ended")??.kind == EventKind::Delete, "the key was written");
@@ -90,8 +94,8 @@ async fn order(client: &Client) -> Result<bool> {
     let leader = client.get(KEY).await?.context("no server leads")?;
     let Ok(mut line) = TcpStream::connect(leader.value_str().unwrap_or_default()).await else { return Ok(false) };
     let mut answer = String::new();
-    line.read_to_string(&mut answer).await?;
-    Ok(answer == "a taxi comes")
+    // A connection can also be reset, while the listener of the dead server is being closed.
+    Ok(line.read_to_string(&mut answer).await.is_ok() && answer == "a taxi comes")
 }
 
 async fn order_all(client: &Client) -> Result<u64> {

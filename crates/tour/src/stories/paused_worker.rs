@@ -9,8 +9,8 @@ use crate::{Ending, Lane, Signal, Stage, Tone};
 
 story!("paused-worker", play(false), play(true));
 
-/// The shortest lease that a member grants here.
-const LEASE: Duration = Duration::from_secs(1);
+/// Even on a busy machine, this lease lasts until the worker is frozen.
+const LEASE: Duration = Duration::from_secs(3);
 
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     let (first, second, storage) = (stage.lane("worker 1"), stage.lane("worker 2"), stage.lane("storage"));

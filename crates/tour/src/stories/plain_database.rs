@@ -8,7 +8,7 @@ use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
-use tenure_client::Client;
+use tenure_client::{Client, v1};
 use tenure_guard::Pack;
 use tokio::time::sleep;
 
@@ -64,12 +64,9 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     let (first, second, database) = (stage.lane("worker 1"), stage.lane("worker 2"), Database::start(&stage).await?);
     database.run(Pack::Postgres.sql())?;
     let frozen = |client: Client| async move {
-        let session = client.session().ttl(Duration::from_secs(1)).await?;
-        let lock = session.lock("report").await?;
-        let token = lock.token();
-        // From here on the lease is neither renewed nor released.
-        std::mem::forget((lock, session));
-        Ok(token)
+        // One commit creates the lease and takes the lock. It is neither renewed nor released.
+        let request = v1::LockAcquireRequest { name: "report".to_owned(), ttl_ms: 1_000, ..Default::default() };
+        Ok(client.change(request).await?.token)
     };
     let old = stage.process(frozen).await?;
     first.state(Tone::Held, format!("lock, token {old}"));

@@ -43,11 +43,11 @@ struct Worker {
 impl Worker {
     async fn work(&self, client: &Client) -> Result<()> {
         // Only the death of the first worker must be noticed soon.
-        let visibility = if self.dies { LEASE } else { 30 * LEASE };
-        let receive = client.queue("welcome").receive().visibility(visibility).wait(Duration::from_secs(20));
+        let lease = if self.dies { LEASE } else { 30 * LEASE };
+        let receive = client.queue("welcome").receive().visibility(lease).wait(Duration::from_secs(20));
         let job = receive.await?.pop().context("the job does not come")?;
         self.lane.state(Tone::Held, format!("job: welcome Ada, try {}", job.attempt()));
-        let attempt = if self.has_key { Some(begin(client).await?) } else { None };
+        let attempt = if self.has_key { Some(begin(client, lease).await?) } else { None };
         self.lane.sends(&self.mailer.lane, Tone::Plain, "mail to Ada");
         self.mailer.send(attempt.as_ref().map(Attempt::effect_key));
         if self.dies {
@@ -64,8 +64,8 @@ impl Worker {
 
 /// The attempt of a dead worker ends shortly after its job is delivered again. This waits until
 /// then.
-async fn begin(client: &Client) -> Result<Attempt> {
-    let records = client.idempotent("").attempt_ttl(LEASE).on_death(OnDeath::Retry).wait(20 * LEASE);
+async fn begin(client: &Client, lease: Duration) -> Result<Attempt> {
+    let records = client.idempotent("").attempt_ttl(lease).on_death(OnDeath::Retry).wait(20 * LEASE);
     match records.begin("mail=welcome,to=ada").await? {
         Begun::Granted(attempt) => Ok(attempt),
         other => bail!("this mail should not be done yet: {other:?}"),
