@@ -10,7 +10,7 @@ use caller::Caller;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use bytes::{Bytes, BytesMut};
 use h2::client::SendRequest;
@@ -26,12 +26,18 @@ use tenure_wire::etcd::mvccpb::KeyValue;
 use tenure_wire::tenure::v1;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
+use tokio::sync::{Notify, oneshot};
+
+/// Ends a test that hangs.
+const PATIENCE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
 
 // ---- the fake service ----
 
 #[derive(Default)]
 struct Seen {
+    /// A put of the key `never` has arrived.
+    is_waiting: Notify,
     dropped: AtomicU64,
     flooded: AtomicU64,
 }
@@ -49,7 +55,10 @@ fn put(seen: &Arc<Seen>, message: &Bytes) -> Result<Result<Bytes, CountDrop>, St
     match &request.key[..] {
         b"" => Err(Status::invalid_argument("etcdserver: key is not provided")),
         b"odd" => Err(Status::new(Code::Internal, "50% of \u{fc}ber\n")),
-        b"never" => Ok(Err(CountDrop(seen.clone()))),
+        b"never" => {
+            seen.is_waiting.notify_one();
+            Ok(Err(CountDrop(seen.clone())))
+        }
         _ => {
             let prev_kv = KeyValue { key: request.key, value: request.value, ..KeyValue::default() };
             let header = pb::ResponseHeader { revision: 7, ..Default::default() };
@@ -329,14 +338,23 @@ async fn json_call(address: SocketAddr, path: &str, body: &str) -> (u16, Value) 
     (status, serde_json::from_str(&body).unwrap())
 }
 
-async fn until(what: &str, mut holds: impl FnMut() -> bool) {
-    for _ in 0..2000 {
-        if holds() {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(2)).await;
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    panic!("never: {what}");
+}
+
+/// Sends bytes on a new connection, and returns what arrives until the server closes it.
+async fn until_closed(server: &Running, bytes: &[u8]) -> Vec<u8> {
+    let mut stream = TcpStream::connect(server.address).await.unwrap();
+    // A server with a short timeout may have closed it already.
+    let _ = stream.write_all(bytes).await;
+    let mut response = Vec::new();
+    let end = tokio::time::timeout(PATIENCE, stream.read_to_end(&mut response)).await;
+    assert!(end.is_ok(), "still open after {bytes:?}");
+    response
 }
 
 // ---- gRPC ----
@@ -462,11 +480,12 @@ async fn a_reset_or_a_lost_connection_drops_the_call() {
     let mut client = h2_client(server.address).await;
     let (_response, mut send) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
     send.send_data(framed(&put_of("never")), true).unwrap();
+    server.seen.is_waiting.notified().await;
     // Other calls continue meanwhile.
     let answer = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
     assert_eq!(answer.status().0, "0");
     send.send_reset(h2::Reason::CANCEL);
-    until("the call is dropped", || server.seen.dropped.load(Ordering::SeqCst) == 1).await;
+    until("the call is dropped", async || server.seen.dropped.load(Ordering::SeqCst) == 1).await;
 
     let stream = TcpStream::connect(server.address).await.unwrap();
     let (client, connection) = h2::client::handshake(stream).await.unwrap();
@@ -474,9 +493,9 @@ async fn a_reset_or_a_lost_connection_drops_the_call() {
     let mut client: SendRequest<Bytes> = client.ready().await.unwrap();
     let (_response, mut send) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
     send.send_data(framed(&put_of("never")), true).unwrap();
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    server.seen.is_waiting.notified().await;
     connection.abort();
-    until("the call is dropped with its connection", || server.seen.dropped.load(Ordering::SeqCst) == 2).await;
+    until("the call is dropped with its connection", async || server.seen.dropped.load(Ordering::SeqCst) == 2).await;
 }
 
 #[tokio::test]
@@ -496,17 +515,16 @@ async fn a_slow_reader_is_bounded_and_delays_nobody() {
     // The client reads nothing. So the sender stops when its own limit, the window of the client
     // and the buffer of the stream are used up.
     let flooded = || server.seen.flooded.load(Ordering::SeqCst);
-    until("the flood begins", || flooded() > 512 << 10).await;
+    until("the flood begins", async || flooded() > 512 << 10).await;
     let mut before = 0;
     while before != flooded() {
         before = flooded();
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
-    assert!(before < 2 << 20, "{before} bytes were accepted for a reader that does not read");
-    // Other calls on the connection are answered meanwhile.
-    for _ in 0..20 {
-        let answer = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
-        assert_eq!(answer.status().0, "0");
+        assert!(before < 2 << 20, "{before} bytes were accepted for a reader that does not read");
+        // Other calls on the connection are answered meanwhile, and give the sender many turns.
+        for _ in 0..20 {
+            let answer = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
+            assert_eq!(answer.status().0, "0");
+        }
     }
     // When the client reads, the sender continues. When it disconnects, the sender ends.
     let mut body = response.into_body();
@@ -525,7 +543,7 @@ async fn headers_come_before_the_first_message() {
     let mut client = h2_client(server.address).await;
     // The client waits for the headers before it sends its first message.
     let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
-    let response = tokio::time::timeout(Duration::from_secs(5), response).await.unwrap().unwrap();
+    let response = tokio::time::timeout(PATIENCE, response).await.unwrap().unwrap();
     send.send_data(framed(&create_of("refuse")), false).unwrap();
     let answer = finish(response).await;
     assert_eq!(answer.status(), ("7".into(), "etcdserver: permission denied".into()));
@@ -533,38 +551,39 @@ async fn headers_come_before_the_first_message() {
 
 #[tokio::test]
 async fn garbage_and_silence_end_the_connection() {
+    let config = FrontConfig { header_timeout: HOUR, keepalive_interval: HOUR, ..FrontConfig::default() };
+    let server = start_with(config, true).await;
+    let tls = b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03\r\n\r\n";
+    assert!(until_closed(&server, tls).await.starts_with(b"HTTP/1.1 400"));
+    until_closed(&server, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nnonsense instead of a frame").await;
+    let config = FrontConfig { header_timeout: Duration::from_millis(50), ..FrontConfig::default() };
+    let server = start_with(config, true).await;
+    assert!(until_closed(&server, b"").await.is_empty());
+    assert!(until_closed(&server, b"PRI * HT").await.is_empty());
+    until_closed(&server, b"GET / HTTP/1.1\r\nhost").await;
+}
+
+#[tokio::test]
+async fn only_a_client_that_responds_to_pings_stays_connected() {
     let config = FrontConfig {
-        header_timeout: Duration::from_millis(200),
-        keepalive_interval: Duration::from_millis(200),
-        keepalive_timeout: Duration::from_millis(200),
+        header_timeout: Duration::from_secs(4),
+        keepalive_interval: Duration::from_millis(50),
+        keepalive_timeout: Duration::from_secs(4),
         ..FrontConfig::default()
     };
     let server = start_with(config, true).await;
-    let ends = async |bytes: &[u8]| {
-        let mut stream = TcpStream::connect(server.address).await.unwrap();
-        stream.write_all(bytes).await.unwrap();
-        let mut answer = Vec::new();
-        let end = tokio::time::timeout(Duration::from_secs(5), stream.read_to_end(&mut answer)).await;
-        assert!(end.is_ok(), "still open after {bytes:?}");
-        answer
-    };
-    assert!(ends(b"").await.is_empty());
-    assert!(ends(b"PRI * HT").await.is_empty());
-    // One connection sends half a request. Another sends only the preface and never answers a ping.
-    ends(b"GET / HTTP/1.1\r\nhost").await;
-    ends(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
-    assert!(ends(b"\x16\x03\x01\x02\0\x01\0\x01\xfc\x03\x03\r\n\r\n").await.starts_with(b"HTTP/1.1 400"));
-    ends(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\nnonsense instead of a frame").await;
-    // A client that answers pings stays connected.
     let mut client = h2_client(server.address).await;
-    tokio::time::sleep(Duration::from_millis(900)).await;
+    // The other client must be pinged later than this one, so that its end shows that the time of
+    // both is over.
+    tokio::time::sleep(Duration::from_millis(90)).await;
+    until_closed(&server, b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await;
     let answer = call(&mut client, grpc_request("/etcdserverpb.KV/Put"), framed(&put_of("k"))).await;
     assert_eq!(answer.status().0, "0");
 }
 
 #[tokio::test]
 async fn a_stop_lets_calls_finish_and_ends_streams() {
-    let config = FrontConfig { stop_grace: Duration::from_secs(5), ..FrontConfig::default() };
+    let config = FrontConfig { stop_grace: HOUR, ..FrontConfig::default() };
     let mut server = start_with(config, true).await;
     let mut client = h2_client(server.address).await;
     let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Watch/Watch"), false).unwrap();
@@ -585,7 +604,7 @@ async fn a_stop_lets_calls_finish_and_ends_streams() {
     line.read_to_string(&mut rest).await.unwrap();
     assert!(rest.contains(r#""code":14"#), "{rest}");
     drop(idle);
-    let stopped = tokio::time::timeout(Duration::from_secs(2), server.served).await;
+    let stopped = tokio::time::timeout(PATIENCE, server.served).await;
     stopped.expect("no connection holds the stop up").unwrap().unwrap();
 }
 
@@ -803,11 +822,15 @@ async fn metrics_count_calls() {
         format!("grpc_server_handled_total{{grpc_code=\"InvalidArgument\",{labels}}} 1\n"),
         format!("grpc_server_started_total{{{labels}}} 3\n"),
         "etcd_server_has_leader 1\n".to_owned(),
-        "tenure_client_connections 2\n".to_owned(),
     ] {
         assert!(text.contains(&line), "{line} in {text}");
     }
     assert!(text.contains("\nprocess_resident_memory_bytes "), "{text}");
+    // The server may count a closed connection for a moment longer.
+    until("two connections", async || {
+        http1(server.address, "GET", "/metrics", "", "").await.2.contains("tenure_client_connections 2\n")
+    })
+    .await;
 }
 
 #[tokio::test]
@@ -887,13 +910,7 @@ async fn counted(address: SocketAddr) -> f64 {
 }
 
 async fn until_nothing_is_counted(address: SocketAddr) {
-    for _ in 0..1000 {
-        if counted(address).await == 0.0 {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("something is still counted");
+    until("an empty account", async || counted(address).await == 0.0).await;
 }
 
 #[tokio::test]
@@ -913,7 +930,9 @@ async fn a_request_must_be_complete_in_time() {
     let (response, mut send) = client.send_request(grpc_request("/etcdserverpb.Lease/LeaseKeepAlive"), false).unwrap();
     let mut answers = response.await.unwrap().into_body();
     for _ in 0..2 {
-        tokio::time::sleep(Duration::from_millis(300)).await;
+        // The pause lasts until another request has timed out.
+        let (canary, _unsent) = client.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
+        assert_eq!(finish(canary.await.unwrap()).await.status(), too_slow);
         send.send_data(framed(&pb::LeaseKeepAliveRequest { id: 7 }), false).unwrap();
         assert!(!answers.data().await.unwrap().unwrap().is_empty());
     }
@@ -944,7 +963,7 @@ async fn unfinished_requests_are_bounded_and_leave_room_for_others() {
         send.send_data(unfinished(), false).unwrap();
         begun.push((tokio::spawn(response), send));
     }
-    until("some are refused", || begun.iter().any(|(response, _)| response.is_finished())).await;
+    until("some are refused", async || begun.iter().any(|(response, _)| response.is_finished())).await;
     // Another connection still has room, and the accepted requests can be completed.
     let mut other = h2_client(server.address).await;
     let request = pb::PutRequest { key: "k".into(), value: vec![b'x'; 1 << 20].into(), ..Default::default() };
@@ -975,14 +994,12 @@ async fn waiting_calls_and_their_headers_are_counted() {
             client = client.ready().await.unwrap();
             let (response, mut send) = client.send_request(request, false).unwrap();
             let _ = send.send_data(framed(&put_of("never")), true);
-            let answered =
-                tokio::time::timeout(Duration::from_millis(if calls.len() % 64 == 63 { 50 } else { 0 }), response);
-            match answered.await {
-                Ok(answer) => {
+            tokio::select! {
+                () = server.seen.is_waiting.notified() => calls.push(send),
+                answer = response => {
                     refused = Some(finish(answer.unwrap()).await.status());
                     break;
                 }
-                Err(_) => calls.push(send),
             }
         }
         let most = if headers.is_empty() { 1_300 } else { 400 };
@@ -1013,7 +1030,7 @@ async fn what_a_stream_does_not_read_is_counted() {
         let _ = send.send_data(Bytes::from(vec![0; 900 << 10]), false);
         open.push((answer, send));
     }
-    let ended = tokio::time::timeout(Duration::from_secs(20), connection).await.unwrap().unwrap();
+    let ended = tokio::time::timeout(PATIENCE, connection).await.unwrap().unwrap();
     assert_eq!(ended.unwrap_err().reason(), Some(h2::Reason::ENHANCE_YOUR_CALM));
     drop((open, client));
     until_nothing_is_counted(server.address).await;
@@ -1025,6 +1042,7 @@ async fn a_new_connection_gets_the_place_of_an_idle_one() {
     let mut busy = h2_client(server.address).await;
     let (_response, mut send) = busy.send_request(grpc_request("/etcdserverpb.KV/Put"), false).unwrap();
     send.send_data(framed(&put_of("never")), true).unwrap();
+    server.seen.is_waiting.notified().await;
     let mut idle = Vec::new();
     for _ in 0..6 {
         idle.push(h2::client::handshake(TcpStream::connect(server.address).await.unwrap()).await.unwrap());

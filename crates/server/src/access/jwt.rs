@@ -375,12 +375,14 @@ mod tests {
     const KEYS: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/keys");
 
     fn jwt(options: &str) -> Result<Jwt, String> {
-        // In a checkout, all users can read them.
-        for key in ["ec-sec1", "ed", "rsa", "rsa-pkcs1"] {
-            let rights = std::fs::Permissions::from_mode(0o600);
-            std::fs::set_permissions(format!("{KEYS}/{key}.pem"), rights).unwrap();
+        // In a checkout, all users can read the keys, so use private copies. They stay loaded.
+        let copies = tempfile::tempdir().unwrap();
+        for key in std::fs::read_dir(KEYS).unwrap().map(Result::unwrap) {
+            let copy = copies.path().join(key.file_name());
+            std::fs::copy(key.path(), &copy).unwrap();
+            std::fs::set_permissions(copy, std::fs::Permissions::from_mode(0o600)).unwrap();
         }
-        Jwt::of(&format!("jwt,{}", options.replace('@', &format!("{KEYS}/")))).map(Option::unwrap)
+        Jwt::of(&format!("jwt,{}", options.replace('@', &format!("{}/", copies.path().display())))).map(Option::unwrap)
     }
 
     #[test]
@@ -473,11 +475,15 @@ mod tests {
     fn changed_keys_are_taken_and_wrong_ones_are_not() {
         let folder = tempfile::tempdir().unwrap();
         let key = folder.path().join("key.pem");
-        let put = |name: &str| std::fs::copy(format!("{KEYS}/{name}"), &key).unwrap();
+        let put = |name: &str| std::fs::write(&key, std::fs::read(format!("{KEYS}/{name}")).unwrap()).unwrap();
         put("ed-public.pem");
         let checks = jwt(&format!("pub-key={},sign-method=EdDSA", key.display())).unwrap();
         let token = jwt("priv-key=@ed.pem,sign-method=EdDSA").unwrap().give("bob", 1, 5, TTL).unwrap();
-        let look = || {
+        let mut modified = std::time::UNIX_EPOCH;
+        let mut look = || {
+            // Two quick writes may leave the same time on the file.
+            modified += Duration::from_secs(1);
+            std::fs::File::options().write(true).open(&key).unwrap().set_modified(modified).unwrap();
             checks.loaded.lock().unwrap().looked = Instant::now().checked_sub(2 * LOOK_AGAIN).unwrap();
             checks.read(&token).is_some()
         };

@@ -175,7 +175,7 @@ mod tests {
             std::fs::write(&file, secrets).unwrap();
             PeerTls::of_secret(file.clone(), MemberId(1), LIFE).unwrap()
         };
-        let tokens = Tokens::new(Duration::from_secs(60), None);
+        let tokens = Tokens::new(Duration::from_secs(3600), None);
         let give = |tls: Option<&PeerTls>| tokens.give("root", 7, 5, tokens.ttl(None), &keys(b"drawn", tls)[0]);
         let read = |token: &str, tls: &PeerTls| tokens.read(token, &keys(b"drawn", Some(tls)), |_| true).is_some();
         let tls = tls_with(&old);
@@ -189,7 +189,7 @@ mod tests {
 
     #[test]
     fn who_gets_very_many_tokens_has_nobody_logged_out() {
-        let tokens = Tokens::new(Duration::from_secs(60), None);
+        let tokens = Tokens::new(Duration::from_secs(3600), None);
         let used = |given| Use { at: Instant::now(), given, ttl: tokens.ttl };
         tokens.note(b"old".to_vec(), used(0));
         for number in 0..=USES_MAX {
@@ -200,7 +200,7 @@ mod tests {
 
     #[test]
     fn a_token_is_its_users_for_as_long_as_it_is_used() {
-        let tokens = Tokens::new(Duration::from_millis(200), None);
+        let tokens = Tokens::new(Duration::from_secs(1000), None);
         let [key, other] = [b"key", b"not"].map(|key| hmac::Key::new(hmac::HMAC_SHA256, key));
         let token = tokens.give("bob", 7, 5, tokens.ttl(None), &key);
         let read = |token: &str, keys: &[hmac::Key], is_taken: bool| {
@@ -215,12 +215,19 @@ mod tests {
         for wrong in ["", ".", "x.y", &format!("{said}0.{mark}"), said, &token[..token.len() - 1]] {
             assert_eq!(read(wrong, &keys, true), None, "{wrong}");
         }
+        // The same token as if it had been issued in 1970, and used ever since.
+        let said = format!("{}.7.0.{:x}.5", BASE64.encode("bob"), tokens.ttl.as_millis());
+        let mark = hmac::sign(&keys[1], said.as_bytes());
+        let token = format!("{said}.{}", BASE64.encode(mark));
+        assert_eq!(read(&token, &keys, true), None, "no use is known yet");
+        tokens.note(mark.as_ref().to_vec(), Use { at: Instant::now(), given: 0, ttl: tokens.ttl });
+        let pass_time = || lock(&tokens.uses).values_mut().for_each(|last| last.at -= Duration::from_secs(400));
         for _ in 0..4 {
-            std::thread::sleep(Duration::from_millis(80));
+            pass_time();
             assert!(read(&token, &keys, true).is_some(), "it is used regularly");
         }
         for _ in 0..4 {
-            std::thread::sleep(Duration::from_millis(80));
+            pass_time();
             assert_eq!(read(&token, &keys, false), None);
         }
         assert_eq!(read(&token, &keys, true), None, "a refusal does not count as a use");

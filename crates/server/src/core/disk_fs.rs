@@ -464,9 +464,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let mut disk = FsDisk::open(folder.path(), true).unwrap();
         disk.keep_private();
-        if *disk.room() == 0 {
-            return println!("skipped: this file system sets nothing aside, or is full");
-        }
+        assert_eq!(*disk.room(), ROOM_BYTES, "set TMPDIR to a file system with free space and fallocate");
         assert_eq!(disk.list().unwrap(), [""; 0], "the member does not know the file");
         let full = || io::Error::from(io::ErrorKind::StorageFull);
         let mut tries = 0;

@@ -367,6 +367,9 @@ mod tests {
 
     use super::*;
 
+    /// Ends a test that hangs.
+    const PATIENCE: Duration = Duration::from_secs(60);
+
     /// Answers each event with the id of the thread that handled it.
     struct Echo {
         slow: Duration,
@@ -401,7 +404,7 @@ mod tests {
                 *self.turns.lock().unwrap().entry(me).or_default() += 1;
                 std::thread::sleep(self.slow);
             }
-            let next = if self.ended { Next::End } else { Next::Within(Duration::from_secs(60)) };
+            let next = if self.ended { Next::End } else { Next::Within(Duration::from_secs(3600)) };
             Turn { requests, lends: true, next }
         }
     }
@@ -419,7 +422,7 @@ mod tests {
     fn ask(events: &Events<Echo>) -> ThreadId {
         let (reply, answer) = channel();
         assert!(events.request(Said::Ask(reply)).is_ok());
-        answer.recv_timeout(Duration::from_secs(20)).expect("every request is answered")
+        answer.recv_timeout(PATIENCE).expect("every request is answered")
     }
 
     /// Sends single requests until the wanted thread answers one. The pauses give the core's own
@@ -469,7 +472,7 @@ mod tests {
                 let (reply, answer) = channel();
                 let Ok(turn) = events.gather(Said::Ask(reply)) else { panic!("the queue has room") };
                 turn.await;
-                answer.recv_timeout(Duration::from_secs(20)).expect("every request is answered")
+                answer.recv_timeout(PATIENCE).expect("every request is answered")
             };
             let me = std::thread::current().id();
             let mut rounds = 0;
@@ -487,12 +490,11 @@ mod tests {
     #[tokio::test]
     async fn a_gathered_request_runs_even_if_its_caller_has_gone() {
         let (events, own, _) = start(Duration::ZERO);
-        ask(&events);
-        // By now the core's own thread sleeps for a minute.
-        std::thread::sleep(Duration::from_millis(50));
+        // A caller only gets the desk after the core's own thread has left it to sleep.
+        ask_until(&events, std::thread::current().id());
         let (reply, answer) = channel();
         assert!(events.gather(Said::Ask(reply)).is_ok());
-        assert!(answer.recv_timeout(Duration::from_secs(20)).is_ok());
+        assert!(answer.recv_timeout(PATIENCE).is_ok());
         assert!(events.request(Said::End).is_ok());
         own.join().unwrap();
     }

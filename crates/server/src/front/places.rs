@@ -203,6 +203,7 @@ mod tests {
         drop(used.call());
         assert!(places.is_full());
         let now = Instant::now();
+        places.open.values_mut().for_each(|place| place.since = now);
         let gone = async |places: &mut Places, later: Duration| {
             places.make_room_at(now + later);
             tokio::task::yield_now().await;

@@ -27,8 +27,6 @@ const LOGGED_MAX: usize = 256;
 const LOGGED_MAX_EACH: usize = 16;
 /// How long a refused connection stays open, so that the other side can read the reason.
 const LINGER: Duration = Duration::from_millis(200);
-/// How long a new connection may be silent.
-const SILENCE: Duration = Duration::from_secs(1);
 /// A new connection does not have to make room for others during this time. The first limit is for
 /// connections that have sent nothing, the second for all others.
 const SILENT: Duration = Duration::from_millis(100);
@@ -155,8 +153,8 @@ async fn welcome(shared: &Arc<Shared>, stream: TcpStream, from: SocketAddr, prog
     prepare(&stream, None);
     let mut first = [0; 1];
     // The side that dials speaks first, and at once.
-    match tokio::time::timeout(SILENCE, stream.peek(&mut first)).await {
-        Err(_) => return Err(End::Handshake(SILENCE)),
+    match tokio::time::timeout(shared.limits.silence, stream.peek(&mut first)).await {
+        Err(_) => return Err(End::Handshake(shared.limits.silence)),
         Ok(read) => match read? {
             0 => return Err(End::Closed),
             _ => progress.store(HAS_SPOKEN, Ordering::Relaxed),

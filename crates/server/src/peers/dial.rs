@@ -25,6 +25,8 @@ const GOOD_LIFE: Duration = Duration::from_secs(1);
 const BACKOFF_MIN: Duration = Duration::from_millis(20);
 const BACKOFF_MAX: Duration = Duration::from_secs(1);
 const CONNECT: Duration = Duration::from_secs(1);
+/// A large transfer may have to wait for its reader.
+const BULK_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
 /// The head start of an address before the next one is tried.
 const START: Duration = Duration::from_millis(100);
 
@@ -179,7 +181,11 @@ async fn find(link: &Link) -> Result<(BoxStream, Counted, String), End> {
             Ok(connected) => connected,
             Err(end) => return Err(before.unwrap_or(end)),
         };
-        prepare(&stream, Some(link.lane));
+        let unacknowledged = match link.lane {
+            Lane::Messages => limits.unacknowledged,
+            Lane::Bulk => BULK_UNACKNOWLEDGED,
+        };
+        prepare(&stream, Some(unacknowledged));
         let end = match tokio::time::timeout(limits.handshake, handshake(link, stream, &address)).await {
             Ok(Ok((stream, counted))) => return Ok((stream, counted, address)),
             Ok(Err(end @ (End::Refused(_) | End::RefusedByPeer(_) | End::Stopping))) => return Err(end),

@@ -57,14 +57,6 @@ use crate::lock;
 pub(crate) use join::fetch as fetch_secrets;
 pub(crate) use tls::{LIFE, PeerTls};
 
-/// How long a stop waits for queued messages to be sent.
-const FAREWELL: Duration = Duration::from_millis(200);
-/// The kernel gives up a connection after this time without an acknowledgement. With a longer time,
-/// its retries after a cut are so far apart that reconnecting is slow.
-const MESSAGES_UNACKNOWLEDGED: Duration = Duration::from_secs(2);
-/// A large transfer may have to wait for its reader.
-const BULK_UNACKNOWLEDGED: Duration = Duration::from_secs(30);
-
 /// Events and questions for the owner of the member. If the owner drops a reply, the connection
 /// that waits for it ends.
 pub(crate) enum PeerEvent {
@@ -230,7 +222,7 @@ impl Peers {
     /// Sends what is queued, if that is quick, and closes everything.
     pub(crate) async fn stop(&self) {
         let shared = &self.shared;
-        let deadline = Instant::now() + FAREWELL;
+        let deadline = Instant::now() + shared.limits.farewell;
         while lock(&shared.links).values().any(PeerLink::has_unsent) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
@@ -328,8 +320,15 @@ pub(crate) struct Limits {
     /// Bytes of one connection that the owner has not dealt with yet.
     messages_window: usize,
     bulk_window: usize,
+    /// How long a new connection may be silent.
+    silence: Duration,
     handshake: Duration,
     bulk_idle: Duration,
+    /// The kernel gives up a message connection after this time without an acknowledgement. With a
+    /// longer time, its retries after a cut are so far apart that reconnecting is slow.
+    unacknowledged: Duration,
+    /// How long a stop waits for queued messages to be sent.
+    farewell: Duration,
 }
 
 impl Default for Limits {
@@ -339,8 +338,11 @@ impl Default for Limits {
             queue_bytes: 32 << 20,
             messages_window: 16 << 20,
             bulk_window: 4 << 20,
+            silence: Duration::from_secs(1),
             handshake: Duration::from_secs(3),
             bulk_idle: Duration::from_secs(30),
+            unacknowledged: Duration::from_secs(2),
+            farewell: Duration::from_millis(200),
         }
     }
 }
@@ -503,7 +505,7 @@ fn seen_from(hello: &mut Hello, from: SocketAddr) {
     }
 }
 
-fn prepare(stream: &TcpStream, lane: Option<Lane>) {
+fn prepare(stream: &TcpStream, unacknowledged: Option<Duration>) {
     // If the other end disappears, a connection without traffic is closed within about ten seconds.
     let keepalive = socket2::TcpKeepalive::new()
         .with_time(Duration::from_secs(5))
@@ -514,11 +516,7 @@ fn prepare(stream: &TcpStream, lane: Option<Lane>) {
     let _ = stream.set_nodelay(true);
     let _ = socket.set_tcp_keepalive(&keepalive);
     #[cfg(target_os = "linux")]
-    if let Some(lane) = lane {
-        let wait = match lane {
-            Lane::Messages => MESSAGES_UNACKNOWLEDGED,
-            Lane::Bulk => BULK_UNACKNOWLEDGED,
-        };
-        let _ = socket.set_tcp_user_timeout(Some(wait));
+    if unacknowledged.is_some() {
+        let _ = socket.set_tcp_user_timeout(unacknowledged);
     }
 }

@@ -9,7 +9,27 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Ends a test that hangs.
+const PATIENCE: Duration = Duration::from_secs(60);
+const HOUR: Duration = Duration::from_secs(3600);
+
+/// Limits without timeouts that a busy machine could exceed.
+fn patient() -> Limits {
+    Limits { silence: HOUR, handshake: HOUR, unacknowledged: HOUR, farewell: HOUR, ..Limits::default() }
+}
+
+/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+fn checks_time_limits() -> bool {
+    std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
+}
+
+/// An address for a node. While the socket is open, the system gives its port to no other socket.
+fn reserve() -> (String, tokio::net::TcpSocket) {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    (socket.local_addr().unwrap().to_string(), socket)
+}
 
 /// The events that a node's owner has received.
 #[derive(Debug, PartialEq)]
@@ -91,7 +111,7 @@ struct Node {
 
 impl Node {
     async fn start(id: u64) -> Self {
-        Self::start_with(id, "127.0.0.1:0", None, Limits::default()).await
+        Self::start_with(id, "127.0.0.1:0", None, patient()).await
     }
 
     async fn start_with(id: u64, listen: &str, tls: Option<Arc<PeerTls>>, limits: Limits) -> Self {
@@ -229,15 +249,24 @@ async fn three_members_exchange_frames_in_order_on_both_lanes() {
 
 #[tokio::test]
 async fn what_strangers_say_reaches_nobody() {
-    let limits = Limits { handshake: Duration::from_millis(300), ..Limits::default() };
-    let node = Node::start_with(1, "127.0.0.1:0", None, limits).await;
-    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"TNRX\x01\0\0\0\0\0", b"TNRP\x01\0\x07\0", &[0; 100], b"T"] {
+    let short = Duration::from_millis(50);
+    // A silent connection, and a greeting that is never completed.
+    for (limits, bytes) in
+        [(Limits { silence: short, ..patient() }, ""), (Limits { handshake: short, ..patient() }, "T")]
+    {
+        let node = Node::start_with(1, "127.0.0.1:0", None, limits).await;
+        let mut stranger = Stranger::connect(&node).await;
+        stranger.write(bytes.as_bytes()).await;
+        assert_eq!(stranger.until_closed().await, b"", "{bytes:?}");
+        assert!(lock(&node.owner.notes).is_empty());
+        node.peers.stop().await;
+    }
+    let node = Node::start(1).await;
+    for garbage in [&b"GET / HTTP/1.1\r\n\r\n"[..], b"TNRX\x01\0\0\0\0\0", b"TNRP\x01\0\x07\0", &[0; 100]] {
         let mut stranger = Stranger::connect(&node).await;
         stranger.write(garbage).await;
         assert_eq!(stranger.until_closed().await, b"", "{garbage:?}");
     }
-    // A silent connection.
-    assert_eq!(Stranger::connect(&node).await.until_closed().await, b"");
     // A hello that is too long, a damaged one, and something that is not a hello.
     let mut long = frame::preamble(Lane::Messages).to_vec();
     long.extend_from_slice(&frame::header(frame::kind::HELLO, &[0; frame::HELLO_MAX + 1]));
@@ -297,19 +326,18 @@ async fn hold(to: SocketAddr) {
 
 #[tokio::test]
 async fn silent_strangers_keep_no_member_out() {
-    // There are fewer places than strangers, so some have to make room.
-    let limits = Limits { unknown_max: 20, ..Limits::default() };
+    // There are fewer places than strangers, and no timeout frees one, so some have to make room.
+    let limits = Limits { unknown_max: 20, ..patient() };
     let node = Node::start_with(1, "127.0.0.1:0", None, limits).await;
     let old = Stranger::greeting_as(&node, 2, 5).await;
-    let strangers: Vec<_> = (0..160).map(|_| tokio::spawn(hold(node.address))).collect();
+    let strangers: Vec<_> = (0..100).map(|_| tokio::spawn(hold(node.address))).collect();
     until(|| node.peers.facts().inbound_excess > 40, "strangers to give way").await;
-    let begun = Instant::now();
-    for boot in 5..10 {
-        let member = Stranger::greeting_as(&node, 3, boot).await;
-        drop(member);
+    for id in 3..6 {
+        let member = Node::start(id).await;
+        member.knows(&[&node]);
+        member.connected(1).await;
+        member.peers.stop().await;
     }
-    println!("a member connects after {:?}", begun.elapsed() / 5);
-    assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
     assert!(!node.owner.has(|note| matches!(note, Note::Closed { member: 2, .. })), "a known member is left alone");
     drop(old);
     strangers.iter().for_each(tokio::task::JoinHandle::abort);
@@ -382,14 +410,14 @@ async fn one_who_answers_under_anothers_address_is_not_talked_to() {
 
 #[tokio::test]
 async fn a_slow_owner_fills_a_bounded_queue_and_nobody_waits() {
-    let limits = Limits { queue_bytes: 4 << 20, bulk_window: 1 << 20, messages_window: 1 << 20, ..Limits::default() };
+    let limits = Limits { queue_bytes: 4 << 20, bulk_window: 1 << 20, messages_window: 1 << 20, ..patient() };
     let a = Node::start_with(1, "127.0.0.1:0", None, limits.clone()).await;
     let b = Node::start_with(2, "127.0.0.1:0", None, limits).await;
     a.knows(&[&b]);
     a.connected(2).await;
     for (lane, holds) in [(Lane::Messages, &b.owner.holds_messages), (Lane::Bulk, &b.owner.holds_bulk)] {
         holds.store(true, Ordering::Relaxed);
-        let (mut sent, mut longest) = (Vec::new(), Duration::ZERO);
+        let mut sent = Vec::new();
         let figures = || {
             let link = a.link(2);
             if lane == Lane::Messages { link.messages } else { link.bulk }
@@ -400,11 +428,10 @@ async fn a_slow_owner_fills_a_bounded_queue_and_nobody_waits() {
             || {
                 let mut message = n.to_le_bytes().to_vec();
                 message.resize(256 << 10, 0);
-                let begun = Instant::now();
+                // The test has one thread, so a send that waited for the peer would hang.
                 if a.send(&b, lane, &message) {
                     sent.push(n);
                 }
-                longest = longest.max(begun.elapsed());
                 n += 1;
                 assert!(figures().queued_bytes <= 4 << 20);
                 figures().dropped_full >= 10
@@ -412,7 +439,6 @@ async fn a_slow_owner_fills_a_bounded_queue_and_nobody_waits() {
             "the queue to overflow",
         )
         .await;
-        assert!(longest < Duration::from_millis(500), "a send took {longest:?}");
         assert!(a.send(&b, lane, &n.to_le_bytes()), "there is room for a heartbeat");
         sent.push(n);
         assert!(b.owner.count(lane) < sent.len());
@@ -453,7 +479,9 @@ async fn bulk_does_not_delay_messages() {
     delays.sort();
     println!("a message beside bulk: median {:?}, slowest {slowest:?}", delays[delays.len() / 2]);
     // 32 MiB wait on the other lane.
-    assert!(delays[delays.len() / 2] < Duration::from_millis(50) && slowest < Duration::from_secs(1), "{delays:?}");
+    if checks_time_limits() {
+        assert!(delays[delays.len() / 2] < Duration::from_millis(50) && slowest < Duration::from_secs(1), "{delays:?}");
+    }
     a.peers.stop().await;
     b.peers.stop().await;
 }
@@ -469,7 +497,7 @@ impl Process {
     async fn start(id: u64, boot: u64, listen: String) -> Self {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
         let starting = async move {
-            let node = Node::start_with(id, &listen, None, Limits::default()).await;
+            let node = Node::start_with(id, &listen, None, patient()).await;
             lock(&node.owner.hello).boot = boot;
             node
         };
@@ -477,19 +505,19 @@ impl Process {
         Self { runtime, node }
     }
 
-    fn kill(self) {
-        self.runtime.shutdown_background();
+    /// Returns when all its sockets are closed.
+    async fn kill(self) {
+        tokio::task::spawn_blocking(|| drop(self.runtime)).await.unwrap();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_end_of_a_process_is_told_at_once_and_its_return_is_noticed() {
     let a = Node::start(1).await;
-    let mut listen = "127.0.0.1:0".to_owned();
+    let (listen, _reserved) = reserve();
     let mut delays = Vec::new();
     for boot in 1..=5 {
-        let b = Process::start(2, boot, listen).await;
-        listen = b.node.address.to_string();
+        let b = Process::start(2, boot, listen.clone()).await;
         a.knows(&[&b.node]);
         b.node.knows(&[&a]);
         let begun = Instant::now();
@@ -503,7 +531,7 @@ async fn the_end_of_a_process_is_told_at_once_and_its_return_is_noticed() {
             .await;
         lock(&a.owner.notes).clear();
         let begun = Instant::now();
-        b.kill();
+        b.kill().await;
         let last = Note::Closed { member: 2, boot, left: 0 };
         until(|| a.owner.has(|note| *note == last), "the end").await;
         let notes = lock(&a.owner.notes);
@@ -514,14 +542,16 @@ async fn the_end_of_a_process_is_told_at_once_and_its_return_is_noticed() {
     }
     delays.sort();
     println!("the end of a process is reported after {delays:?}");
-    assert!(delays[2] < Duration::from_millis(50), "{delays:?}");
+    if checks_time_limits() {
+        assert!(delays[2] < Duration::from_millis(50), "{delays:?}");
+    }
     assert!(a.link(2).messages.connects >= 5);
     a.peers.stop().await;
 }
 
 #[tokio::test]
 async fn an_idle_bulk_connection_is_closed_and_made_again() {
-    let limits = Limits { bulk_idle: Duration::from_millis(50), ..Limits::default() };
+    let limits = Limits { bulk_idle: Duration::from_millis(50), ..patient() };
     let a = Node::start_with(1, "127.0.0.1:0", None, limits).await;
     let b = Node::start(2).await;
     a.knows(&[&b]);
@@ -553,7 +583,10 @@ async fn members_that_are_named_no_more_are_cut_off() {
 
 #[tokio::test]
 async fn what_was_queued_before_a_stop_still_leaves() {
-    let (a, b) = pair().await;
+    let (listen, _reserved) = reserve();
+    let (a, b) = (Node::start(1).await, Node::start_with(2, &listen, None, patient()).await);
+    a.knows(&[&b]);
+    a.connected(2).await;
     for n in 0..1000u32 {
         a.send(&b, Lane::Messages, &n.to_le_bytes());
     }
@@ -600,7 +633,7 @@ mod tls {
         async fn node(&self, id: u64, host: &str) -> Node {
             let folder = tempfile::tempdir().unwrap();
             let tls = PeerTls::load(self.files(folder.path(), host)).unwrap();
-            Node::start_with(id, "127.0.0.1:0", Some(tls.into()), Limits::default()).await
+            Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await
         }
     }
 
@@ -628,8 +661,7 @@ mod tls {
     /// `a` dials `b` and cannot connect.
     async fn is_in_trouble(a: Node, b: Node, words: &str) {
         a.knows(&[&b]);
-        until(|| !a.link(2).trouble.is_empty(), "the trouble").await;
-        assert!(a.link(2).trouble.contains(words), "{}", a.link(2).trouble);
+        until(|| a.link(2).trouble.contains(words), words).await;
         assert!(lock(&b.owner.notes).is_empty(), "{:?}", lock(&b.owner.notes));
         assert!(!a.owner.has(|note| matches!(note, Note::Greeted { .. } | Note::Closed { .. })));
         a.peers.stop().await;
@@ -654,7 +686,7 @@ mod tls {
         files.ca = folder.path().join("ours");
         std::fs::write(&files.ca, &ours.pem).unwrap();
         let tls = PeerTls::load(files).unwrap();
-        let a = Node::start_with(1, "127.0.0.1:0", Some(tls.into()), Limits::default()).await;
+        let a = Node::start_with(1, "127.0.0.1:0", Some(tls.into()), patient()).await;
         is_in_trouble(a, ours.node(2, "127.0.0.1").await, "the TLS handshake failed").await;
     }
 
@@ -691,15 +723,13 @@ mod secret {
     use crate::clock::unix_ms;
     use crate::peers::join_token::{self, JoinToken};
 
-    const HOUR: Duration = Duration::from_secs(3600);
-
     /// The folder must outlive the node, which reloads the file.
     async fn node(id: u64, secrets: &Secrets, life: Duration) -> (Node, tempfile::TempDir) {
         let folder = tempfile::tempdir().unwrap();
         let file = folder.path().join("secret");
         std::fs::write(&file, secrets.to_text()).unwrap();
         let tls = PeerTls::of_secret(file, MemberId(id), life).unwrap();
-        (Node::start_with(id, "127.0.0.1:0", Some(tls.into()), Limits::default()).await, folder)
+        (Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await, folder)
     }
 
     async fn troubled(node: &Node, with: u64, words: &str) {
@@ -761,7 +791,7 @@ mod secret {
         std::fs::write(file("moving"), "").unwrap();
         let tls = PeerTls::of_secret(file("secret"), MemberId(1), HOUR).unwrap();
         let tls = Arc::new(tls.moving_over(file("moving"), file("ended")));
-        let moving = Node::start_with(1, "127.0.0.1:0", Some(tls), Limits::default()).await;
+        let moving = Node::start_with(1, "127.0.0.1:0", Some(tls), patient()).await;
         let (with, _with) = node(2, &secrets, HOUR).await;
         let without = Node::start(3).await;
         for (node, others) in [(&moving, [&with, &without]), (&with, [&moving, &without]), (&without, [&moving, &with])]
@@ -790,12 +820,13 @@ mod secret {
     #[tokio::test]
     async fn certificates_are_made_anew_before_they_end() {
         let secrets = Secrets::draw().unwrap();
-        let life = Duration::from_secs(3);
-        let ((a, _a), (b, _b)) = (node(1, &secrets, life).await, node(2, &secrets, life).await);
+        let life = Duration::from_secs(2);
+        let ((a, _a), (b, _b)) = (node(1, &secrets, life).await, node(2, &secrets, HOUR).await);
         let old = a.peers.shared.tls.as_ref().unwrap().configs();
+        let last_second = unix_ms() / 1000 + life.as_secs();
         a.knows(&[&b]);
         a.connected(2).await;
-        tokio::time::sleep(life + Duration::from_secs(2)).await;
+        until(|| unix_ms() / 1000 > last_second, "the end of the certificate").await;
         // The old certificate has expired, and both sides get the reason.
         let stream = TcpStream::connect(b.address).await.unwrap();
         let name = authority::MEMBER_NAME.try_into().unwrap();
@@ -809,6 +840,8 @@ mod secret {
         a.knows(&[]);
         a.knows(&[&b]);
         a.connected(2).await;
+        b.knows(&[&a]);
+        b.connected(1).await;
         a.peers.stop().await;
         b.peers.stop().await;
     }

@@ -9,8 +9,8 @@
 //! - Nothing is fetched or read. A `$ref` can only point into the schema itself.
 //! - Patterns run in linear time. Their steps are counted too, and the work of reading them is
 //!   limited.
-//! - The rules are those of the official test suite for 2020-12. With
-//!   `TENURE_JSON_SCHEMA_SUITE=path`, the test below runs that suite.
+//! - The rules are those of the official test suite for 2020-12. `cargo xtask test` fetches it
+//!   with pip, and runs it.
 //!
 //! Schemas for older drafts are read by the same rules. What has another form in 2020-12, such as a
 //! list in `items`, is refused. So are several `$dynamicAnchor` with one name.
@@ -223,13 +223,13 @@ mod tests {
         assert_eq!(check(&tree, &deep), Ok(()));
     }
 
-    /// Runs github.com/json-schema-org/JSON-Schema-Test-Suite if its path is given. This leaves out
-    /// optional parts, and schemas that refer to others on the network, because nothing is fetched.
+    /// Runs github.com/json-schema-org/JSON-Schema-Test-Suite. This leaves out optional parts,
+    /// and schemas that refer to others on the network, because nothing is fetched.
     #[test]
+    #[ignore = "needs Python"]
     fn the_official_suite() {
-        if let Some(suite) = std::env::var_os("TENURE_JSON_SCHEMA_SUITE") {
-            on_a_large_stack(|| run_suite(Path::new(&suite)));
-        }
+        let suite = std::env::var_os("TENURE_JSON_SCHEMA_SUITE").expect("`cargo xtask rust` sets this variable");
+        on_a_large_stack(|| run_suite(Path::new(&suite)));
     }
 
     fn run_suite(suite: &Path) {

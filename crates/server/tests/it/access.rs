@@ -1,7 +1,5 @@
 //! Access control in all APIs.
 
-use std::time::Duration;
-
 use prost_reflect::DescriptorPool;
 use tenure_server::Config;
 use tenure_wire::etcd::etcdserverpb as pb;
@@ -13,7 +11,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::caller::Caller;
-use crate::{Fixture, private_key};
+use crate::{Fixture, PATIENCE, private_keys};
 
 /// etcd's error on a watch whose caller may not read the keys.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -122,6 +120,11 @@ async fn no_call_is_open_by_mistake() {
         }
         let is_list = path.ends_with("/List");
         for token in [None, Some(&eve), Some(&root)] {
+            // A watch ignores an empty request; another test covers it. Root would wait for the
+            // lock with the empty name, which its campaign holds.
+            if path == "/etcdserverpb.Watch/Watch" || (path == "/v3lockpb.Lock/Lock" && token == Some(&root)) {
+                continue;
+            }
             let once = tokio_stream::once(());
             let request = token.map_or_else(|| Request::new(()), |token| by(token, ())).map(|()| once);
             client.ready().await.unwrap();
@@ -130,8 +133,7 @@ async fn no_call_is_open_by_mistake() {
                 let mut stream = client.streaming(request, target, ProstCodec::<(), ()>::default()).await?.into_inner();
                 stream.next().await.unwrap_or(Ok(()))
             };
-            // Some streams never answer an empty request.
-            let Ok(answer) = tokio::time::timeout(Duration::from_millis(300), answer).await else { continue };
+            let answer = tokio::time::timeout(PATIENCE, answer).await.unwrap_or_else(|_| panic!("{path} hangs"));
             let is_denied = answer.as_ref().is_err_and(is_denial);
             // As in etcd, invalid requests are refused before the rights are checked.
             let is_wrong = answer.as_ref().is_err_and(|status| {
@@ -253,22 +255,27 @@ async fn what_was_open_ends_with_the_right() {
     // A larger range than the right allows is refused with etcd's error.
     let beyond = pb::WatchCreateRequest { range_end: [0].as_slice().into(), ..create };
     let open = tokio_stream::once(watch(beyond)).chain(tokio_stream::pending());
-    let refused = all.exchange(by(&bob, ()).map(|()| open)).await.unwrap().into_inner().message().await;
-    let refused = refused.unwrap().unwrap();
+    let mut refusing = all.exchange(by(&bob, ()).map(|()| open)).await.unwrap().into_inner();
+    let refused = refusing.message().await.unwrap().unwrap();
     assert_eq!((refused.watch_id, refused.cancel_reason.as_str()), (-1, DENIED));
 
     let mut poller = Caller::new(fixture.channel().await);
-    let service = v1::ServiceGetRequest { service: text("web"), wait_ms: 10_000, ..Default::default() };
+    let service = v1::ServiceGetRequest { service: text("web"), wait_ms: 20_000, ..Default::default() };
+    // The stream with the refused watch is open, too.
+    assert_eq!(fixture.metric("tenure_watch_streams").await, 2.0);
+    let begun = std::time::Instant::now();
     let polling = {
         let bob = bob.clone();
         tokio::spawn(async move { poller.call_as(&bob, service).await })
     };
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    fixture.until_metric("tenure_watch_streams", |open| open == 3.0).await;
     let revoke = v1::UserRevokeRequest { name: text("bob"), role: text("app"), ..Default::default() };
     all.call_as(&root, revoke).await.unwrap();
     let cancelled = watching.message().await.unwrap().unwrap();
     assert!(cancelled.canceled && cancelled.cancel_reason == DENIED, "{cancelled:?}");
-    let polled = tokio::time::timeout(Duration::from_secs(2), polling).await.unwrap().unwrap();
+    let polled = polling.await.unwrap();
+    // No poll can wait longer, so this cannot be turned into a hang.
+    assert!(begun.elapsed().as_millis() < 20_000, "the poll has waited until its end");
     assert_eq!(polled.unwrap_err().code(), Code::PermissionDenied);
 
     // A new password for another user has no effect. A new one for this user ends its tokens and
@@ -279,14 +286,15 @@ async fn what_was_open_ends_with_the_right() {
     all.call_as(&root, set("bob")).await.unwrap();
     let ended = all.call_as(&bob, v1::CounterListRequest::default()).await.unwrap_err();
     assert_eq!(ended.code(), Code::Unauthenticated);
-    assert!(tokio::time::timeout(Duration::from_secs(2), watching.message()).await.unwrap().is_err());
+    assert!(tokio::time::timeout(PATIENCE, watching.message()).await.unwrap().is_err());
     fixture.server.stop().await;
 }
 
 /// The end of a login also ends copies and renewals of its token, but no other login of the user.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_logout_ends_every_token_of_its_login() {
-    let jwt = format!("jwt,sign-method=EdDSA,priv-key={}", private_key("ed.pem"));
+    let keys = private_keys();
+    let jwt = format!("jwt,sign-method=EdDSA,priv-key={}/ed.pem", keys.path().display());
     for auth_token in ["simple", &jwt] {
         let (fixture, _, bob, _) = with_users_and(|config| config.auth_token = text(auth_token)).await;
         let mut all = Caller::new(fixture.channel().await);

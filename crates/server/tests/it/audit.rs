@@ -10,9 +10,9 @@ use tenure_wire::tenure::v1;
 use tokio_stream::StreamExt as _;
 use tonic::{Code, Request};
 
-use crate::Fixture;
 use crate::access::{by, text, with_users_and};
 use crate::caller::{Caller, piped};
+use crate::{Fixture, PATIENCE, checks_time_limits, until};
 
 fn lines(path: &Path) -> Vec<Value> {
     let read = std::fs::read_to_string(path).unwrap();
@@ -33,12 +33,6 @@ fn short(line: &Value) -> String {
 
 fn put(key: &str) -> v1::PutRequest {
     v1::PutRequest { key: text(key), value: text("hidden"), ..Default::default() }
-}
-
-async fn metric(fixture: &Fixture, name: &str) -> f64 {
-    let page = fixture.page("/metrics").await;
-    let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("no {name}"));
-    line.trim().parse().unwrap()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,6 +89,7 @@ async fn who_did_what_through_every_door() {
     let mut watching = all.exchange(by(&bob, ()).map(|()| open)).await.unwrap().into_inner();
     assert!(watching.message().await.unwrap().unwrap().canceled);
     drop(watching);
+    lines_when(&log, begun + 16).await;
     fixture.server.stop().await;
 
     let logged = lines(&log);
@@ -144,14 +139,9 @@ async fn sent(fixture: &Fixture, request: &str) -> String {
 }
 
 async fn lines_when(path: &Path, count: usize) -> Vec<Value> {
-    for _ in 0..500 {
-        let found = if path.exists() { lines(path) } else { Vec::new() };
-        if found.len() >= count {
-            return found;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
-    panic!("{} has fewer than {count} lines: {:?}", path.display(), lines(path));
+    let is_complete = |text: String| text.ends_with('\n') && text.lines().count() >= count;
+    until("lines in the audit log", async || std::fs::read_to_string(path).is_ok_and(is_complete)).await;
+    lines(path)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -163,19 +153,24 @@ async fn refusals_cannot_fill_the_log() {
     let begun = lines_when(&log, 9).await.len();
     // In JSON, each byte of this name becomes six.
     let key = "\u{1}".repeat(1_000);
+    let started = std::time::Instant::now();
     for _ in 0..50 {
         all.call(v1::DeleteRequest { key: key.clone(), ..Default::default() }).await.unwrap_err();
         all.call(v1::LoginRequest { user: key.clone(), ..Default::default() }).await.unwrap_err();
     }
     all.call_as(&bob, put("app/a")).await.unwrap();
+    until("the line of the put", async || std::fs::read_to_string(&log).unwrap().contains("app/a")).await;
     fixture.server.stop().await;
+    // Strangers get ten lines in each period of 10 s.
+    let lines_max = 10 * (1 + started.elapsed().as_secs() / 10);
     let logged = &lines(&log)[begun..];
     let of_strangers: Vec<&Value> = logged.iter().filter(|line| line["user"].is_null()).collect();
-    let (last, lines) = of_strangers.split_last().unwrap();
-    let left_out = last["refusals_left_out"].as_u64().unwrap();
+    let (summaries, lines): (Vec<&Value>, Vec<&Value>) =
+        of_strangers.into_iter().partition(|line| line["refusals_left_out"].is_u64());
+    let left_out: u64 = summaries.iter().map(|line| line["refusals_left_out"].as_u64().unwrap()).sum();
     assert_eq!(lines.len() as u64 + left_out, 100);
-    assert!(left_out >= 90, "{left_out}");
-    assert_eq!(last["address"], "127.0.0.1");
+    assert!(lines.len() as u64 <= lines_max, "{left_out} were left out");
+    assert!(summaries.iter().all(|line| line["address"] == "127.0.0.1"), "{summaries:?}");
     let longest = lines.iter().map(|line| line.to_string().len()).max();
     assert!(longest < Some(2_000), "{longest:?}");
     assert!(logged.iter().any(|line| line["user"] == "bob" && line["names"]["key"][0] == "app/a"));
@@ -189,7 +184,7 @@ async fn a_full_disk_stops_no_call() {
     for _ in 0..100 {
         all.call(put("k")).await.unwrap();
     }
-    assert_eq!(metric(&fixture, "tenure_audit_writable ").await, 0.0);
+    fixture.until_metric("tenure_audit_writable", |writable| writable == 0.0).await;
     fixture.server.stop().await;
 }
 
@@ -230,7 +225,8 @@ async fn a_required_log_refuses_changes_only() {
 async fn a_target_that_hangs_delays_no_call() {
     let folder = tempfile::tempdir().unwrap();
     let pipe = folder.path().join("pipe");
-    assert!(std::process::Command::new("mkfifo").arg(&pipe).status().unwrap().success());
+    // A child process would briefly inherit the locks on the data directories of other tests.
+    rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
     let reader = std::fs::File::options().read(true).write(true).open(&pipe).unwrap();
     let fixture = Fixture::start_with(|config| {
         config.audit_log = Some(pipe.clone());
@@ -242,18 +238,23 @@ async fn a_target_that_hangs_delays_no_call() {
     let key = "k".repeat(1000);
     let get = v1::GetRequest { key, ..Default::default() };
     let mut slowest = Duration::ZERO;
-    while metric(&fixture, "tenure_audit_lost_lines_total ").await == 0.0 {
-        for _ in 0..500 {
-            let begun = std::time::Instant::now();
-            let _ = all.call(get.clone()).await;
-            slowest = slowest.max(begun.elapsed());
-        }
+    while fixture.metric("tenure_audit_lost_lines_total").await == 0.0 {
+        let many = tokio_stream::once(v1::Requests { requests: (0..200).map(|id| piped(id, &get)).collect() });
+        let calls = async {
+            let mut replies = all.exchange(many).await.unwrap().into_inner();
+            while replies.message().await.unwrap().is_some() {}
+        };
+        let begun = std::time::Instant::now();
+        tokio::time::timeout(PATIENCE, calls).await.expect("a call waits for the log");
+        slowest = slowest.max(begun.elapsed());
     }
-    assert!(slowest < Duration::from_secs(2), "{slowest:?}");
+    if checks_time_limits() {
+        assert!(slowest < Duration::from_secs(2), "{slowest:?}");
+    }
     // Reads do not use the buffer for changes.
-    let lost = metric(&fixture, "tenure_audit_lost_lines_total ").await;
+    let lost = fixture.metric("tenure_audit_lost_lines_total").await;
     all.call(put("k")).await.unwrap();
-    assert_eq!(metric(&fixture, "tenure_audit_lost_lines_total ").await, lost);
+    assert_eq!(fixture.metric("tenure_audit_lost_lines_total").await, lost);
     drop(reader);
     fixture.server.stop().await;
 }
@@ -267,12 +268,7 @@ async fn the_file_may_be_renamed() {
     let fixture = Fixture::start_with(|config| config.audit_log = Some(log.clone())).await;
     let mut all = Caller::new(fixture.channel().await);
     all.call(put("a")).await.unwrap();
-    for _ in 0..500 {
-        if std::fs::read_to_string(&log).unwrap().contains(r#""a""#) {
-            break;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    until("the line of the put", async || std::fs::read_to_string(&log).unwrap().contains(r#""a""#)).await;
     std::fs::rename(&log, &old).unwrap();
     all.call(put("b")).await.unwrap();
     assert_eq!(lines_when(&log, 1).await[0]["names"]["key"][0], "b");

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tonic::Code;
 
-use crate::Fixture;
+use crate::{Fixture, until};
 
 pub(crate) type Kv = Caller;
 
@@ -151,23 +151,23 @@ async fn leases() {
     let fixture = Fixture::start().await;
     let channel = fixture.channel().await;
     let (mut kv, mut lease) = (Caller::new(channel.clone()), Caller::new(channel));
-    let granted = lease.call(pb::LeaseGrantRequest { ttl: 1, id: 0 }).await.unwrap().into_inner();
-    assert_eq!(granted.ttl, 2, "raised to the smallest TTL");
-    assert!(granted.id > 0);
-    let exists = refused(lease.call(pb::LeaseGrantRequest { ttl: 5, id: granted.id })).await;
+    lease.call(pb::LeaseGrantRequest { ttl: 300, id: 900 }).await.unwrap();
+    let exists = refused(lease.call(pb::LeaseGrantRequest { ttl: 5, id: 900 })).await;
     assert_eq!(exists, (Code::FailedPrecondition, "etcdserver: lease already exists".to_owned()));
     let large = refused(lease.call(pb::LeaseGrantRequest { ttl: 9_000_000_001, id: 0 })).await;
     assert_eq!(large, (Code::OutOfRange, "etcdserver: too large lease TTL".to_owned()));
 
+    let begun = std::time::Instant::now();
     let long = lease.call(pb::LeaseGrantRequest { ttl: 600, id: 500 }).await.unwrap().into_inner();
     kv.call(pb::PutRequest { lease: long.id, ..put_request("held", "v") }).await.unwrap();
     let left = lease.call(pb::LeaseTimeToLiveRequest { id: 500, keys: true }).await.unwrap().into_inner();
-    assert!((590..=600).contains(&left.ttl) && left.granted_ttl == 600, "{left:?}");
+    let least = 598 - begun.elapsed().as_secs() as i64;
+    assert!((least..=600).contains(&left.ttl) && left.granted_ttl == 600, "{left:?}");
     assert_eq!(left.keys, [Bytes::from_static(b"held")]);
     let none = lease.call(pb::LeaseTimeToLiveRequest { id: 501, keys: false }).await.unwrap().into_inner();
     assert_eq!((none.ttl, none.granted_ttl), (-1, 0));
     let all = lease.call(pb::LeaseLeasesRequest {}).await.unwrap().into_inner();
-    assert_eq!(all.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [granted.id, 500], "the next to end first");
+    assert_eq!(all.leases.iter().map(|lease| lease.id).collect::<Vec<_>>(), [900, 500], "the next to end first");
 
     let ids = [500, 501].map(|id| pb::LeaseKeepAliveRequest { id });
     let mut answers = lease.exchange(tokio_stream::iter(ids)).await.unwrap().into_inner();
@@ -175,15 +175,12 @@ async fn leases() {
     let second = answers.message().await.unwrap().unwrap();
     assert_eq!((first.id, first.ttl, second.id, second.ttl), (500, 600, 501, 0));
 
-    // The short lease ends by itself.
-    let gone = async {
-        while lease.call(pb::LeaseTimeToLiveRequest { id: granted.id, keys: false }).await.unwrap().into_inner().ttl
-            >= 0
-        {
-            tokio::time::sleep(std::time::Duration::from_millis(50)).await;
-        }
-    };
-    tokio::time::timeout(std::time::Duration::from_secs(20), gone).await.expect("the lease ends");
+    // A short lease ends by itself.
+    let short = lease.call(pb::LeaseGrantRequest { ttl: 1, id: 0 }).await.unwrap().into_inner();
+    assert_eq!(short.ttl, 2, "raised to the smallest TTL");
+    assert!(short.id > 0);
+    let request = pb::LeaseTimeToLiveRequest { id: short.id, keys: false };
+    until("the end of the lease", async || lease.call(request).await.unwrap().into_inner().ttl < 0).await;
     lease.call(pb::LeaseRevokeRequest { id: 500 }).await.unwrap();
     assert_eq!(kv.call(range_request("held", "")).await.unwrap().into_inner().count, 0);
     fixture.server.stop().await;

@@ -8,12 +8,12 @@ use crate::{Fixture, config};
 
 #[tokio::test]
 async fn a_restart_keeps_everything() {
-    let mut fixture = Fixture::start().await;
+    let mut fixture = Fixture::start_with(|config| config.fsync = true).await;
     for round in 0..3 {
         let mut kv = Caller::new(fixture.channel().await);
         let revision = put(&mut kv, &format!("round{round}"), "v").await;
         assert_eq!(revision, 2 + round);
-        fixture = fixture.restart().await;
+        fixture = fixture.restart_with(|config| config.fsync = true).await;
     }
     let mut kv = Caller::new(fixture.channel().await);
     let found = kv.call(range_request("round", "rounz")).await.unwrap().into_inner();

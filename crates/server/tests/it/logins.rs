@@ -2,19 +2,13 @@
 
 use std::time::{Duration, Instant};
 
-use tenure_server::Server;
 use tenure_wire::etcd::etcdserverpb as pb;
 use tenure_wire::tenure::v1;
 use tonic::Code;
 
 use crate::access::{login, text, with_users_and};
 use crate::caller::{Caller, piped};
-use crate::{Fixture, config, private_key};
-
-fn jwt(options: &str) -> String {
-    let key = private_key("rsa.pem");
-    format!("jwt,sign-method=RS256,{}", options.replace('@', key.trim_end_matches("rsa.pem")))
-}
+use crate::{Fixture, HOUR_MS, checks_time_limits, private_keys, until};
 
 fn put(key: &str) -> v1::PutRequest {
     v1::PutRequest { key: text(key), ..Default::default() }
@@ -22,6 +16,10 @@ fn put(key: &str) -> v1::PutRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_signed_token_ends_with_its_own_user_only() {
+    let keys = private_keys();
+    let jwt = |options: &str| {
+        format!("jwt,sign-method=RS256,{}", options.replace('@', &format!("{}/", keys.path().display())))
+    };
     let signs = jwt("pub-key=@rsa-public.pem,priv-key=@rsa.pem");
     let (fixture, root, bob, eve) = with_users_and(|config| config.auth_token = signs).await;
     assert_eq!(bob.split('.').count(), 3);
@@ -37,12 +35,7 @@ async fn a_signed_token_ends_with_its_own_user_only() {
     assert_eq!(all.call_as(&eve, v1::SessionCreateRequest::default()).await.unwrap_err().code(), Code::Unauthenticated);
 
     // With only the public key, the member accepts tokens but does not issue them.
-    fixture.server.stop().await;
-    let Fixture { server, folder } = fixture;
-    drop(server);
-    let mut checks = config(folder.path());
-    checks.auth_token = jwt("pub-key=@rsa-public.pem");
-    let fixture = Fixture { server: Server::start(checks).await.unwrap(), folder };
+    let fixture = fixture.restart_with(|config| config.auth_token = jwt("pub-key=@rsa-public.pem")).await;
     let mut all = Caller::new(fixture.channel().await);
     all.call_as(&bob, put("app/a")).await.unwrap();
     let refused = login(&fixture, "bob", "bob!").await.unwrap_err();
@@ -50,14 +43,15 @@ async fn a_signed_token_ends_with_its_own_user_only() {
     let refused = all.call(pb::AuthenticateRequest { name: text("bob"), password: text("bob!") }).await.unwrap_err();
     assert_eq!(refused.code(), Code::Unknown);
     // The member itself needs no token to end a lease.
-    let lease = all.call_as(&bob, pb::LeaseGrantRequest { ttl: 2, id: 0 }).await.unwrap().into_inner().id;
-    all.call_as(&bob, pb::PutRequest { key: "app/l".into(), lease, ..Default::default() }).await.unwrap();
-    let begun = Instant::now();
+    until("a key with a short lease", async || {
+        let lease = all.call_as(&bob, pb::LeaseGrantRequest { ttl: 2, id: 0 }).await.unwrap().into_inner().id;
+        let put = all.call_as(&bob, pb::PutRequest { key: "app/l".into(), lease, ..Default::default() }).await;
+        // The lease may end before the put arrives.
+        put.inspect_err(|status| assert_eq!(status.code(), Code::NotFound, "{status}")).is_ok()
+    })
+    .await;
     let get = pb::RangeRequest { key: "app/l".into(), ..Default::default() };
-    while all.call_as(&bob, get.clone()).await.unwrap().into_inner().count > 0 {
-        assert!(begun.elapsed() < Duration::from_secs(10), "the key of a lease that ended is still there");
-        tokio::time::sleep(Duration::from_millis(50)).await;
-    }
+    until("the end of the lease", async || all.call_as(&bob, get.clone()).await.unwrap().into_inner().count == 0).await;
     all.call_as(&root, set("bob")).await.unwrap();
     assert_eq!(all.call_as(&bob, put("app/a")).await.unwrap_err().code(), Code::Unauthenticated);
     fixture.server.stop().await;
@@ -77,17 +71,18 @@ async fn nobody_logs_in_after_a_change_to_an_empty_password() {
     fixture.server.stop().await;
 }
 
-/// The median, the 99th percentile and the maximum of 300 renewals.
+/// The median, the 99th percentile and the maximum of many renewals.
 async fn renewals(all: &mut Caller, token: &str, renew: &v1::SessionRenewRequest) -> [Duration; 3] {
     let mut took = Vec::new();
-    for _ in 0..300 {
+    let count = if checks_time_limits() { 300 } else { 20 };
+    for _ in 0..count {
         let begun = Instant::now();
         all.call_as(token, renew.clone()).await.unwrap();
         took.push(begun.elapsed());
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     took.sort();
-    [took[150], took[297], took[299]]
+    [took[count / 2], took[count * 99 / 100], took[count - 1]]
 }
 
 /// bcrypt with its usual cost keeps a core busy for tens of milliseconds.
@@ -100,35 +95,39 @@ async fn five_hundred_logins_delay_no_renewal() {
     all.call(add).await.unwrap();
     all.call(v1::AccessEnableRequest::default()).await.unwrap();
     let root = login(&fixture, "root", "root!").await.unwrap();
-    let session = all.call_as(&root, v1::SessionCreateRequest::default()).await.unwrap().into_inner();
+    let create = v1::SessionCreateRequest { ttl_ms: Some(HOUR_MS), ..Default::default() };
+    let session = all.call_as(&root, create).await.unwrap().into_inner();
     let at = v1::SessionRef { id: session.id, token: Some(session.token) };
     let renew = v1::SessionRenewRequest { sessions: vec![at], ..Default::default() };
 
     // The machine may be busy, so compare with the times without logins.
     let alone = renewals(&mut all, &root, &renew).await;
     let channel = fixture.channel().await;
-    let logins: Vec<_> = (0..500)
+    let mut logins: tokio::task::JoinSet<_> = (0..500)
         .map(|_| {
             let mut one = Caller::new(channel.clone());
             // Wrong passwords are not cached, so each is hashed.
             let login = v1::LoginRequest { user: text("root"), password: text("wrong"), ttl_ms: None };
-            tokio::spawn(async move { one.call(login).await.unwrap_err().code() })
+            async move { one.call(login).await.unwrap_err().code() }
         })
         .collect();
+    // Above a limit, logins are refused at once. The others still wait.
+    while logins.join_next().await.expect("more wait than should").unwrap() != Code::ResourceExhausted {}
     let beside = renewals(&mut all, &root, &renew).await;
     println!("median, 99 % and longest renewal: {alone:?} alone, {beside:?} beside 500 logins");
-    assert!(beside[0] < alone[0] + Duration::from_millis(20), "{alone:?} {beside:?}");
-    // Above a limit, logins are refused at once. The others still wait.
-    let mut refused = 0;
-    for login in logins {
-        if login.is_finished() {
-            refused += usize::from(login.await.unwrap() == Code::ResourceExhausted);
-        } else {
-            login.abort();
+    if checks_time_limits() {
+        assert!(beside[0] < alone[0] + Duration::from_millis(20), "{alone:?} {beside:?}");
+    }
+    drop(logins);
+    fixture.server.stop().await;
+}
+
+async fn first_refusal(all: &mut Caller, put: &v1::PutRequest) -> tonic::Status {
+    loop {
+        if let Err(status) = all.call(put.clone()).await {
+            return status;
         }
     }
-    assert!(refused > 0, "more wait than should");
-    fixture.server.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,14 +138,10 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     let create = v1::NamespaceCreateRequest { name: text("team"), quota, ..Default::default() };
     all.call(create).await.unwrap();
     let namespace = text("team");
-    let create = v1::SessionCreateRequest { namespace: namespace.clone(), ..Default::default() };
+    let create = v1::SessionCreateRequest { namespace: namespace.clone(), ttl_ms: Some(HOUR_MS), ..Default::default() };
     let session = all.call(create).await.unwrap().into_inner();
     let put = v1::PutRequest { namespace: namespace.clone(), ..put("k") };
-    let refused = loop {
-        if let Err(status) = all.call(put.clone()).await {
-            break status;
-        }
-    };
+    let refused = first_refusal(&mut all, &put).await;
     assert_eq!(refused.code(), Code::ResourceExhausted);
     let error = crate::native::error(&refused);
     assert_eq!((error.code.as_str(), error.facts["limit"].as_str()), ("RATE_LIMITED", "5"), "{error:?}");
@@ -157,6 +152,7 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
         let get = v1::GetRequest { key: text("k"), namespace: namespace.clone(), ..Default::default() };
         many.push(piped(id, &get));
     }
+    let begun = Instant::now();
     let once = tokio_stream::once(v1::Requests { requests: many });
     let mut answers = all.exchange(once).await.unwrap().into_inner();
     let mut limited = 0;
@@ -164,7 +160,9 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
         let is_limited = |reply: &&v1::Reply| matches!(&reply.result, Some(v1::reply::Result::Error(error)) if error.code == "RATE_LIMITED");
         limited += replies.replies.iter().filter(is_limited).count();
     }
-    assert!((10..=20).contains(&limited), "{limited}");
+    // A burst of five, and one more for each 200 ms.
+    let admitted_max = 5 + begun.elapsed().as_millis().div_ceil(200) as usize;
+    assert!(20 - limited <= admitted_max, "{limited} were limited in {:?}", begun.elapsed());
     for _ in 0..50 {
         all.call(v1::PutRequest { namespace: text(""), ..put.clone() }).await.unwrap();
         let at = v1::SessionRef { id: session.id, token: Some(session.token) };
@@ -172,6 +170,8 @@ async fn a_namespace_has_its_rate_and_releases_are_free() {
     }
     let end = v1::SessionEndRequest { id: session.id, namespace, ..Default::default() };
     all.call(end).await.unwrap();
+    // A caller that waits as long as the refusal says is served.
+    let error = crate::native::error(&first_refusal(&mut all, &put).await);
     tokio::time::sleep(Duration::from_millis(error.retry_after_ms)).await;
     all.call(put).await.unwrap();
     fixture.server.stop().await;

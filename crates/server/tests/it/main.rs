@@ -18,9 +18,15 @@ mod watches;
 
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use tenure_server::{Config, Server};
 use tonic::transport::Channel;
+
+/// Ends a test that hangs.
+const PATIENCE: Duration = Duration::from_secs(60);
+/// For what must not expire during a test.
+const HOUR_MS: u64 = 3_600_000;
 
 /// A server on a port of its own, and its folder.
 struct Fixture {
@@ -45,13 +51,18 @@ impl Fixture {
 
     /// Waits until the member is ready. A new one must choose its behaviour version first.
     async fn ready(&self) {
-        for _ in 0..500 {
-            if self.page("/readyz").await.starts_with("HTTP/1.1 200") {
-                return;
-            }
-            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
-        }
-        panic!("the member did not become ready");
+        until("a ready member", async || self.page("/readyz").await.starts_with("HTTP/1.1 200")).await;
+    }
+
+    /// The value of a metric. `name` includes the labels.
+    async fn metric(&self, name: &str) -> f64 {
+        let page = self.page("/metrics").await;
+        let value = page.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+        value.unwrap_or_else(|| panic!("{name} is missing: {page}")).parse().unwrap()
+    }
+
+    async fn until_metric(&self, name: &str, holds: impl Fn(f64) -> bool) {
+        until(name, async || holds(self.metric(name).await)).await;
     }
 
     /// Gets a page, with its headers.
@@ -67,9 +78,15 @@ impl Fixture {
 
     /// Stops, and starts on the same folder.
     async fn restart(self) -> Self {
+        self.restart_with(|_| {}).await
+    }
+
+    async fn restart_with(self, change: impl FnOnce(&mut Config)) -> Self {
         self.server.stop().await;
         drop(self.server);
-        let server = Server::start(config(self.folder.path())).await.unwrap();
+        let mut config = config(self.folder.path());
+        change(&mut config);
+        let server = Server::start(config).await.unwrap();
         Self { server, folder: self.folder }
     }
 
@@ -79,14 +96,35 @@ impl Fixture {
     }
 }
 
+/// No test here cuts the power, and a sync can take a second on a busy machine.
 fn config(folder: &Path) -> Config {
-    Config { data_dir: folder.to_owned(), listen: "127.0.0.1:0".to_owned(), ..Config::default() }
+    Config { data_dir: folder.to_owned(), listen: "127.0.0.1:0".to_owned(), fsync: false, ..Config::default() }
 }
 
-/// The path of a test key. This makes the file private, because the server refuses a key that
-/// others can read.
-fn private_key(name: &str) -> String {
-    let path = format!("{}/tests/keys/{name}", env!("CARGO_MANIFEST_DIR"));
-    std::fs::set_permissions(&path, std::fs::Permissions::from_mode(0o600)).unwrap();
-    path
+async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {
+    let deadline = Instant::now() + PATIENCE;
+    while !holds().await {
+        assert!(Instant::now() < deadline, "waited in vain for {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+fn checks_time_limits() -> bool {
+    std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
+}
+
+fn unix_ms() -> u64 {
+    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
+}
+
+/// Private copies of the test keys, because the server refuses a key that others can read.
+fn private_keys() -> tempfile::TempDir {
+    let copies = tempfile::tempdir().unwrap();
+    for key in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/tests/keys")).unwrap().map(Result::unwrap) {
+        let copy = copies.path().join(key.file_name());
+        std::fs::copy(key.path(), &copy).unwrap();
+        std::fs::set_permissions(copy, std::fs::Permissions::from_mode(0o600)).unwrap();
+    }
+    copies
 }

@@ -10,7 +10,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Code;
 
-use crate::Fixture;
+use crate::{Fixture, HOUR_MS, PATIENCE, until};
 
 /// The native error inside a status.
 pub(crate) fn error(status: &tonic::Status) -> v1::Error {
@@ -46,7 +46,7 @@ fn acquire(name: &str, session: u64) -> v1::LockAcquireRequest {
 
 async fn session(sessions: &mut Caller) -> u64 {
     sessions
-        .call(v1::SessionCreateRequest { ttl_ms: Some(30_000), ..Default::default() })
+        .call(v1::SessionCreateRequest { ttl_ms: Some(HOUR_MS), ..Default::default() })
         .await
         .unwrap()
         .into_inner()
@@ -150,7 +150,7 @@ async fn locks_are_fair_and_fenced() {
         (Caller::new(channel.clone()), Caller::new(channel.clone()), Caller::new(channel));
     let (one, two) = (session(&mut sessions).await, session(&mut sessions).await);
     let held = locks.call(acquire("jobs", one)).await.unwrap().into_inner();
-    assert!(held.token > 0 && held.session == one && held.remaining_ms > 0 && held.remaining_ms <= 30_000);
+    assert!(held.token > 0 && held.session == one && held.remaining_ms > 0 && held.remaining_ms <= HOUR_MS);
 
     let status = locks.call(acquire("jobs", two)).await.unwrap_err();
     let refused = error(&status);
@@ -160,7 +160,7 @@ async fn locks_are_fair_and_fenced() {
 
     let waiting = tokio::spawn({
         let mut locks = locks.clone();
-        let wait = Some(v1::lock_acquire_request::Wait::WaitMs(20_000));
+        let wait = Some(v1::lock_acquire_request::Wait::WaitMs(HOUR_MS));
         async move { locks.call(v1::LockAcquireRequest { wait, ..acquire("jobs", two) }).await.unwrap().into_inner() }
     });
     let get = || v1::LockGetRequest { name: "jobs".to_owned(), ..Default::default() };
@@ -202,7 +202,7 @@ async fn waits_end_with_their_callers() {
     let status = locks
         .call(v1::LockAcquireRequest {
             wait: Some(v1::lock_acquire_request::Wait::WaitMs(50)),
-            ttl_ms: 5_000,
+            ttl_ms: HOUR_MS,
             ..acquire("w", 0)
         })
         .await
@@ -210,45 +210,30 @@ async fn waits_end_with_their_callers() {
     assert_eq!(error(&status).code, "TIMEOUT_WAITING");
     let forever = v1::LockAcquireRequest {
         wait: Some(v1::lock_acquire_request::Wait::Forever(true)),
-        ttl_ms: 60_000,
+        ttl_ms: HOUR_MS,
         ..acquire("w", 0)
     };
-    let gone = locks.clone().call(forever).await_for(Duration::from_millis(300)).await;
-    assert!(gone.is_none(), "the lock stays held");
     // The same with an existing session. If its wait stayed, it would get the lock without knowing.
     let two = session(&mut sessions).await;
     let wait = Some(v1::lock_acquire_request::Wait::Forever(true));
     let under = v1::LockAcquireRequest { wait, ..acquire("w", two) };
-    assert!(locks.clone().call(under).await_for(Duration::from_millis(300)).await.is_none(), "the lock stays held");
-    // The sessions that were made for these calls end, and so do all waits.
-    let settled = async {
-        loop {
-            let lock = locks
-                .call(v1::LockGetRequest { name: "w".to_owned(), ..Default::default() })
-                .await
-                .unwrap()
-                .into_inner()
-                .lock
-                .unwrap();
-            let live = sessions.call(v1::SessionListRequest::default()).await.unwrap().into_inner().sessions.len();
-            if lock.waiter_count == 0 && live == 2 {
-                return;
-            }
-            tokio::time::sleep(Duration::from_millis(20)).await;
+    let get = v1::LockGetRequest { name: "w".to_owned(), ..Default::default() };
+    for request in [forever, under] {
+        let mut caller = locks.clone();
+        let mut waiters = async || locks.call(get.clone()).await.unwrap().into_inner().lock.unwrap().waiter_count;
+        // Dropping the call is like a client that disconnects.
+        tokio::select! {
+            result = caller.call(request) => panic!("the lock stays held: {result:?}"),
+            () = until("the wait", async || waiters().await == 1) => {}
         }
-    };
-    tokio::time::timeout(Duration::from_secs(10), settled).await.expect("waits end with their callers");
+        until("the end of the wait", async || waiters().await == 0).await;
+    }
+    until("the end of the sessions that were made for these calls", async || {
+        sessions.call(v1::SessionListRequest::default()).await.unwrap().into_inner().sessions.len() == 2
+    })
+    .await;
     fixture.server.stop().await;
 }
-
-/// Drops a future after a time, like a client that disconnects.
-trait AwaitFor: Future + Sized {
-    async fn await_for(self, limit: Duration) -> Option<Self::Output> {
-        tokio::time::timeout(limit, self).await.ok()
-    }
-}
-
-impl<F: Future> AwaitFor for F {}
 
 #[tokio::test]
 async fn sessions_renew_and_tell() {
@@ -256,14 +241,19 @@ async fn sessions_renew_and_tell() {
     let mut sessions = Caller::new(fixture.channel().await);
     let metadata = BTreeMap::from([("host".to_owned(), "h1".to_owned())]);
     let request = v1::SessionCreateRequest {
-        ttl_ms: Some(10),
+        ttl_ms: Some(HOUR_MS),
         name: "w".to_owned(),
         metadata,
         request: uuid(9),
         ..Default::default()
     };
     let created = sessions.call(request.clone()).await.unwrap().into_inner();
-    assert_eq!(created.ttl_ms, 1500, "one and a half election timeouts at least");
+    let short = v1::SessionCreateRequest { ttl_ms: Some(10), ..Default::default() };
+    assert_eq!(
+        sessions.call(short).await.unwrap().into_inner().ttl_ms,
+        1500,
+        "one and a half election timeouts at least"
+    );
     let again = sessions.call(request).await.unwrap().into_inner();
     assert!(again.header.unwrap().replayed && again.id == created.id, "a retry finds the same session");
     let refs = vec![
@@ -348,7 +338,7 @@ async fn waits_take_no_place_of_a_pipeline() {
     }
     let put = piped(9_999, &put("k", "v"));
     requests.send(v1::Requests { requests: vec![put] }).await.unwrap();
-    let answered = tokio::time::timeout(Duration::from_secs(20), answers.message()).await.expect("the put goes by");
+    let answered = tokio::time::timeout(PATIENCE, answers.message()).await.expect("the put goes by");
     let reply = answered.unwrap().unwrap().replies.remove(0);
     assert!(reply.id == 9_999 && matches!(reply.result, Some(v1::reply::Result::Message(_))), "{reply:?}");
     fixture.server.stop().await;
@@ -364,7 +354,7 @@ async fn metrics_tell_of_the_primitives() {
     let (one, two) = (session(&mut sessions).await, session(&mut sessions).await);
 
     let held = locks.call(acquire("l", one)).await.unwrap().into_inner().token;
-    let wait = Some(v1::lock_acquire_request::Wait::WaitMs(20_000));
+    let wait = Some(v1::lock_acquire_request::Wait::WaitMs(HOUR_MS));
     let waiting = v1::LockAcquireRequest { wait, ..acquire("l", two) };
     let waited = tokio::spawn({
         let mut locks = locks.clone();
@@ -413,16 +403,10 @@ async fn metrics_tell_of_the_primitives() {
         "tenure_lock_wait_seconds_count 1",
         "tenure_lock_deadlocks_total 0",
     ];
-    let mut page = String::new();
-    for _ in 0..500 {
-        page = fixture.page("/metrics").await;
-        if expected.iter().all(|line| page.lines().any(|found| found == *line)) {
-            return fixture.server.stop().await;
-        }
-        tokio::time::sleep(Duration::from_millis(10)).await;
+    for line in expected {
+        until(line, async || fixture.page("/metrics").await.lines().any(|found| found == line)).await;
     }
-    let missing: Vec<_> = expected.iter().filter(|line| !page.lines().any(|found| found == **line)).collect();
-    panic!("{missing:#?}\n{page}");
+    fixture.server.stop().await;
 }
 
 #[tokio::test]
@@ -499,13 +483,16 @@ async fn the_pipeline_answers_by_id() {
 #[tokio::test]
 async fn a_pipeline_that_is_closed_answers_what_is_open() {
     let fixture = Fixture::start().await;
-    let channel = fixture.channel().await;
+    // With a small window, most responses are still open when the end of the requests arrives.
+    let endpoint = tonic::transport::Endpoint::new(format!("http://{}", fixture.server.address())).unwrap();
+    let channel = endpoint.initial_stream_window_size(64 << 10).connect().await.unwrap();
     Caller::new(channel.clone()).call(put("large", &"v".repeat(100_000))).await.unwrap();
     let get = |id| piped(id, &v1::GetRequest { key: "large".to_owned(), ..Default::default() });
     let requests = tokio_stream::once(v1::Requests { requests: (0..60).map(get).collect() });
-    let mut answers = Caller::new(channel).exchange(requests).await.unwrap().into_inner();
-    // The answers are larger than all buffers for a client that does not read yet.
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    let mut caller = Caller::new(channel);
+    let mut answers = caller.exchange(requests).await.unwrap().into_inner();
+    // The server reads this after the end of the requests, and the client has read nothing yet.
+    caller.call(put("marker", "")).await.unwrap();
     let mut answered = 0;
     while let Some(replies) = answers.message().await.unwrap() {
         answered += replies.replies.len();

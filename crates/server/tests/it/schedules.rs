@@ -2,14 +2,12 @@
 //! settings of the schedule decide about missed ticks.
 
 use crate::caller::Caller;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use tenure_wire::tenure::v1;
-use tokio::time::sleep;
 use tonic::Code;
 
-use crate::Fixture;
 use crate::native::error;
+use crate::{Fixture, HOUR_MS, unix_ms, until};
 
 fn put(name: &str, calendar: &str) -> v1::SchedulePutRequest {
     v1::SchedulePutRequest {
@@ -21,11 +19,7 @@ fn put(name: &str, calendar: &str) -> v1::SchedulePutRequest {
     }
 }
 
-fn unix_ms() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_millis() as u64
-}
-
-async fn get(schedules: &mut Caller, name: &str) -> v1::Schedule {
+pub(crate) async fn get(schedules: &mut Caller, name: &str) -> v1::Schedule {
     let request = v1::ScheduleGetRequest { name: name.to_owned(), ..Default::default() };
     schedules.call(request).await.unwrap().into_inner().schedule.unwrap()
 }
@@ -42,10 +36,6 @@ async fn ticks(queues: &mut Caller, queue: &str) -> Vec<u64> {
     jobs.iter().filter_map(|job| Some(job.headers.get("tenure-tick-ms")?.parse().unwrap())).collect()
 }
 
-async fn wait_until(unix: u64) {
-    sleep(Duration::from_millis(unix.saturating_sub(unix_ms()))).await;
-}
-
 #[tokio::test]
 async fn ticks_come_once_and_not_during_a_pause() {
     let fixture = Fixture::start().await;
@@ -55,17 +45,27 @@ async fn ticks_come_once_and_not_during_a_pause() {
     assert!(stored.created && stored.next_unix_ms.len() == 5);
     let again = schedules.call(put("s", "@every 1s")).await.unwrap().into_inner();
     assert_eq!((again.created, again.revision), (false, stored.revision));
-    sleep(Duration::from_millis(3_600)).await;
-    let begun = get(&mut schedules, "s").await;
-    let seen = ticks(&mut queues, "s").await;
-    assert!(seen.len() >= 3 && seen.windows(2).all(|two| two[1] == two[0] + 1_000), "{seen:?}");
-    assert_eq!((begun.late_ms, begun.last_error.as_str()), (0, ""));
-    assert!(begun.next_unix_ms.len() == 5 && begun.next_unix_ms[0] == begun.last_unix_ms + 1_000, "{begun:?}");
+    // A member that is delayed for a second skips a tick, so wait for a time without delays.
+    let mut seen = Vec::new();
+    until("three ticks in a row", async || {
+        seen.extend(ticks(&mut queues, "s").await);
+        seen.windows(3).any(|three| three[2] == three[0] + 2_000)
+    })
+    .await;
+    assert!(seen.windows(2).all(|two| two[1] > two[0] && (two[1] - two[0]) % 1_000 == 0), "{seen:?}");
+    until("a schedule that is on time", async || {
+        let begun = get(&mut schedules, "s").await;
+        assert_eq!((begun.next_unix_ms.len(), begun.last_error.as_str()), (5, ""), "{begun:?}");
+        begun.late_ms == 0 && begun.next_unix_ms[0] == begun.last_unix_ms + 1_000
+    })
+    .await;
     let (name, namespace, request) = ("s".to_owned(), String::new(), None);
     let pause = v1::SchedulePauseRequest { name: name.clone(), namespace: namespace.clone(), request };
     schedules.call(pause).await.unwrap();
     ticks(&mut queues, "s").await;
-    sleep(Duration::from_millis(2_200)).await;
+    // A tick of a schedule that was made during the pause shows that a second has passed.
+    schedules.call(put("canary", "@every 1s")).await.unwrap();
+    until("a tick of another schedule", async || get(&mut schedules, "canary").await.enqueued > 0).await;
     assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
     let paused = get(&mut schedules, "s").await;
     assert!(paused.paused && paused.next_unix_ms.is_empty() && paused.late_ms == 0, "{paused:?}");
@@ -76,9 +76,13 @@ async fn ticks_come_once_and_not_during_a_pause() {
     assert_eq!(ticks(&mut queues, "s").await, [] as [u64; 0]);
     let resumed = unix_ms();
     schedules.call(v1::ScheduleResumeRequest { name: name.clone(), namespace, request: None }).await.unwrap();
-    sleep(Duration::from_millis(2_600)).await;
-    let more = ticks(&mut queues, "s").await;
-    assert!(more.len() >= 2 && more[0] >= resumed + 1_000, "{more:?} since {resumed}");
+    let mut more = Vec::new();
+    until("ticks after the pause", async || {
+        more.extend(ticks(&mut queues, "s").await);
+        more.len() >= 2
+    })
+    .await;
+    assert!(more[0] >= resumed + 1_000, "{more:?} since {resumed}");
     let delete = v1::ScheduleDeleteRequest { name, ..Default::default() };
     assert!(schedules.call(delete.clone()).await.unwrap().into_inner().deleted);
     assert!(!schedules.call(delete).await.unwrap().into_inner().deleted);
@@ -89,25 +93,24 @@ async fn what_was_missed_is_done_once_late_or_not_at_all() {
     let fixture = Fixture::start().await;
     let mut schedules = Caller::new(fixture.channel().await);
     for (name, missed) in [("skip", v1::MissedTicks::SkipMissed), ("once", v1::MissedTicks::RunLastMissed)] {
-        let request = v1::SchedulePutRequest { missed: missed.into(), grace_ms: Some(500), ..put(name, "@every 3s") };
+        let request = v1::SchedulePutRequest { missed: missed.into(), grace_ms: Some(500), ..put(name, "@every 1h") };
         schedules.call(request).await.unwrap();
     }
-    sleep(Duration::from_millis(600)).await;
+    for name in ["skip", "once"] {
+        until("the start of a schedule", async || get(&mut schedules, name).await.last_unix_ms > 0).await;
+    }
     let begun = [get(&mut schedules, "skip").await, get(&mut schedules, "once").await];
-    assert!(begun.iter().all(|schedule| schedule.last_unix_ms > 0), "{begun:?}");
-    let last = begun.iter().map(|schedule| schedule.last_unix_ms).max().unwrap();
     // Two ticks pass meanwhile. The grace period of the second is over, and the third is still to
     // come.
-    fixture.server.stop().await;
-    wait_until(last + 7_000).await;
-    let fixture = fixture.restart().await;
+    let fixture = fixture.restart_with(|config| config.clock = || unix_ms() + 2 * HOUR_MS + 10_000).await;
     fixture.ready().await;
-    wait_until(last + 8_200).await;
     let mut schedules = Caller::new(fixture.channel().await);
     let mut queues = Caller::new(fixture.channel().await);
-    for (before, expected) in begun.iter().zip([None, Some(6_000)]) {
+    for (before, expected) in begun.iter().zip([None, Some(2 * HOUR_MS)]) {
+        until("the missed ticks", async || get(&mut schedules, &before.name).await.last_unix_ms != before.last_unix_ms)
+            .await;
         let now = get(&mut schedules, &before.name).await;
-        assert_eq!(now.last_unix_ms, before.last_unix_ms + 6_000, "{now:?}");
+        assert_eq!(now.last_unix_ms, before.last_unix_ms + 2 * HOUR_MS, "{now:?}");
         let expected: Vec<u64> = expected.into_iter().map(|late| before.last_unix_ms + late).collect();
         assert_eq!(ticks(&mut queues, &before.name).await, expected, "{now:?}");
     }
@@ -122,22 +125,24 @@ async fn a_tick_that_the_queue_does_not_take_is_seen() {
     let one = v1::QueueConfigureRequest { queue: "s".to_owned(), settings, ..Default::default() };
     queues.call(one).await.unwrap();
     schedules.call(put("s", "@every 1s")).await.unwrap();
-    sleep(Duration::from_millis(4_500)).await;
+    until("a refused tick that is late", async || {
+        let now = get(&mut schedules, "s").await;
+        !now.last_error.is_empty() && now.late_ms > 1_000
+    })
+    .await;
     let full = get(&mut schedules, "s").await;
     assert_eq!((full.enqueued, full.last_error.as_str()), (1, "queue `s` is full: its `jobs_max` is 1"));
     assert!(full.last_error_unix_ms > full.last_unix_ms && full.late_ms > 1_000, "{full:?}");
     let run = v1::ScheduleRunRequest { name: "s".to_owned(), ..Default::default() };
     assert_eq!(error(&schedules.call(run).await.unwrap_err()).code, "QUOTA");
     assert_eq!(ticks(&mut queues, "s").await.len(), 1);
-    for _ in 0..100 {
-        sleep(Duration::from_millis(100)).await;
+    until("a tick that is taken", async || {
         let now = get(&mut schedules, "s").await;
-        if now.enqueued == 2 {
-            assert_eq!((now.last_error.as_str(), now.late_ms), ("", 0), "{now:?}");
-            return;
-        }
-    }
-    panic!("no tick was taken: {:?}", get(&mut schedules, "s").await);
+        // Otherwise the next tick would find the queue full again.
+        ticks(&mut queues, "s").await;
+        now.enqueued >= 2 && (now.last_error.as_str(), now.late_ms) == ("", 0)
+    })
+    .await;
 }
 
 #[tokio::test]

@@ -14,7 +14,7 @@ use tenure_wire::etcd::mvccpb::KeyValue;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::Fixture;
+use crate::{Fixture, PATIENCE, checks_time_limits};
 
 /// Puts keys with the prefix `k`. Their values have `len` bytes and depend on the key.
 async fn fill(fixture: &Fixture, keys: usize, len: usize) {
@@ -69,26 +69,9 @@ async fn worst_put(fixture: &Fixture, over: &Arc<AtomicBool>) -> Duration {
     puts.await.unwrap()
 }
 
-/// The value of a metric.
-async fn metric(fixture: &Fixture, name: &str) -> f64 {
-    let page = fixture.page("/metrics").await;
-    let line = page.lines().find_map(|line| line.strip_prefix(name)).unwrap_or_else(|| panic!("{name} is missing"));
-    line.trim().parse().unwrap()
-}
-
 const HELD: &str = "tenure_buffer_bytes{what=\"answer\"}";
 
-async fn until(what: &str, fixture: &Fixture, name: &str, holds: impl Fn(f64) -> bool) {
-    let mut last = 0.0;
-    for _ in 0..1_000 {
-        last = metric(fixture, name).await;
-        if holds(last) {
-            return;
-        }
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-    panic!("never: {what}; it is {last}");
-}
+const ENDED_CONNECTIONS: &str = "tenure_unread_ended_total{what=\"connection\"}";
 
 /// A client that never opens its window for answers.
 async fn deaf_client(fixture: &Fixture) -> SendRequest<Bytes> {
@@ -123,7 +106,8 @@ async fn ask(client: &mut SendRequest<Bytes>, path: &str, message: &impl prost::
 #[tokio::test(flavor = "multi_thread")]
 async fn a_large_range_arrives_whole_while_others_write() {
     let fixture = Fixture::start().await;
-    let (keys, len) = (600, 100_000);
+    // More than the 32 MiB that the long responses of a connection may use together.
+    let (keys, len) = (340, 100_000);
     fill(&fixture, keys, len).await;
     let over = Arc::new(AtomicBool::new(false));
     let reads = async {
@@ -174,8 +158,10 @@ async fn a_large_range_arrives_whole_while_others_write() {
         over.store(true, Ordering::Relaxed);
     };
     let (worst, ()) = tokio::join!(worst_put(&fixture, &over), reads);
-    assert!(worst < Duration::from_secs(2), "a small put took {worst:?}");
-    until("all of it is given back", &fixture, HELD, |held| held == 0.0).await;
+    if checks_time_limits() {
+        assert!(worst < Duration::from_secs(2), "a small put took {worst:?}");
+    }
+    fixture.until_metric(HELD, |held| held == 0.0).await;
 }
 
 /// Sends a POST over HTTP/1 and returns head and body. The response needs no length.
@@ -198,7 +184,7 @@ async fn unread_ranges_cost_little_and_end() {
     fill(&fixture, 10_000, 1_000).await;
     let mut client = deaf_client(&fixture).await;
     let answers = ask(&mut client, "/etcdserverpb.KV/Range", &all(), 300).await;
-    until("some wait", &fixture, HELD, |held| held > 1e6).await;
+    fixture.until_metric(HELD, |held| held > 1e6).await;
     let over = Arc::new(AtomicBool::new(false));
     let ends = async {
         let mut most = 0.0_f64;
@@ -209,10 +195,10 @@ async fn unread_ranges_cost_little_and_end() {
                 assert!(body.data().await.is_none_or(|data| data.is_err()), "nothing can come");
                 body.trailers().await.unwrap().unwrap()
             };
-            let trailers = tokio::time::timeout(Duration::from_secs(60), answer).await.unwrap();
+            let trailers = tokio::time::timeout(PATIENCE, answer).await.unwrap();
             refused += u32::from(trailers["grpc-status"] == "8");
             if refused % 30 == 1 {
-                most = most.max(metric(&fixture, HELD).await);
+                most = most.max(fixture.metric(HELD).await);
             }
         }
         assert_eq!(refused, 300);
@@ -220,9 +206,11 @@ async fn unread_ranges_cost_little_and_end() {
         over.store(true, Ordering::Relaxed);
     };
     let (worst, ()) = tokio::join!(worst_put(&fixture, &over), ends);
-    assert!(worst < Duration::from_secs(2), "a small put took {worst:?}");
-    assert_eq!(metric(&fixture, HELD).await, 0.0);
-    assert!(metric(&fixture, "tenure_unread_ended_total{what=\"stream\"}").await >= 1.0);
+    if checks_time_limits() {
+        assert!(worst < Duration::from_secs(2), "a small put took {worst:?}");
+    }
+    fixture.until_metric(HELD, |held| held == 0.0).await;
+    assert!(fixture.metric("tenure_unread_ended_total{what=\"stream\"}").await >= 1.0);
 }
 
 /// The connection buffers small answers completely. It ends if they stay unread.
@@ -235,41 +223,45 @@ async fn unread_small_answers_end_the_connection() {
     let one = pb::RangeRequest { key: name(0).into(), ..Default::default() };
     let answers = ask(&mut client, "/etcdserverpb.KV/Range", &one, 20).await;
     for answer in answers {
-        let mut body = answer.await.unwrap().into_body();
-        let ended = tokio::time::timeout(Duration::from_secs(20), body.data()).await.unwrap();
-        assert!(ended.unwrap().is_err());
+        // On a busy machine, the connection may end before the headers are read.
+        let data = async { answer.await?.into_body().data().await.transpose() };
+        assert!(tokio::time::timeout(PATIENCE, data).await.unwrap().is_err());
     }
-    assert!(metric(&fixture, "tenure_unread_ended_total{what=\"connection\"}").await >= 1.0);
+    assert!(fixture.metric(ENDED_CONNECTIONS).await >= 1.0);
 }
 
 /// An HTTP/1.1 connection whose client reads nothing, and another with a slow client.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_peer_that_reads_nothing_is_given_up() {
-    let timeout = Duration::from_secs(2);
+    let timeout = Duration::from_secs(4);
     let fixture = Fixture::start_with(|config| config.front.unread_timeout = timeout).await;
     // More than the buffers of both sockets can hold.
-    fill(&fixture, 600, 100_000).await;
+    fill(&fixture, 400, 100_000).await;
     let body = r#"{"key":"aw==","range_end":"bA=="}"#;
     let request = format!("POST /v3/kv/range HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len());
     let mut streams = Vec::new();
     for _ in 0..2 {
         let mut stream = TcpStream::connect(fixture.server.address()).await.unwrap();
         stream.write_all(request.as_bytes()).await.unwrap();
+        stream.read_u8().await.unwrap();
         streams.push(stream);
     }
-    let (mut slow, mut deaf) = (streams.pop().unwrap(), streams.pop().unwrap());
-    // Read 80 MB in more than twice the time after which an unread connection is closed.
-    let (mut read, mut buffer) = (0, vec![0; 2 << 20]);
-    let begun = Instant::now();
-    while read < 80_000_000 {
+    // The slow client began first, so a limit on the whole response would end it first.
+    let (mut deaf, mut slow) = (streams.pop().unwrap(), streams.pop().unwrap());
+    let (mut read, mut buffer, mut is_alone) = (0, vec![0; 256 << 10], false);
+    while read < 53_000_000 {
         let len = slow.read(&mut buffer[..]).await.unwrap();
-        assert_ne!(len, 0, "it ended after {read} bytes and {:?}", begun.elapsed());
+        assert_ne!(len, 0, "it ended after {read} bytes");
         read += len;
-        tokio::time::sleep(Duration::from_secs(5) * len as u32 / 80_000_000).await;
+        if !is_alone {
+            // At most 4 MB a second, until the other connection has ended.
+            tokio::time::sleep(Duration::from_secs(1) * len as u32 / 4_000_000).await;
+            is_alone = fixture.metric(ENDED_CONNECTIONS).await > 0.0;
+        }
     }
-    until("one is given up", &fixture, "tenure_unread_ended_total{what=\"connection\"}", |ended| ended == 1.0).await;
+    fixture.until_metric(ENDED_CONNECTIONS, |ended| ended == 1.0).await;
     // Data that was sent earlier can still be read.
     let ended = async { while deaf.read(&mut buffer).await.is_ok_and(|len| len > 0) {} };
-    tokio::time::timeout(Duration::from_secs(20), ended).await.unwrap();
-    until("all of it is given back", &fixture, HELD, |held| held == 0.0).await;
+    tokio::time::timeout(PATIENCE, ended).await.unwrap();
+    fixture.until_metric(HELD, |held| held == 0.0).await;
 }

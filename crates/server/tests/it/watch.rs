@@ -8,8 +8,8 @@ use tenure_wire::etcd::etcdserverpb as pb;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
-use crate::Fixture;
 use crate::etcd::{put, put_request};
+use crate::{Fixture, PATIENCE};
 
 struct Stream {
     requests: mpsc::Sender<pb::WatchRequest>,
@@ -36,7 +36,7 @@ impl Stream {
     }
 
     async fn next(&mut self) -> pb::WatchResponse {
-        let next = tokio::time::timeout(Duration::from_secs(20), self.answers.message());
+        let next = tokio::time::timeout(PATIENCE, self.answers.message());
         next.await.expect("an answer in time").unwrap().expect("an open stream")
     }
 }
@@ -67,12 +67,13 @@ async fn events_in_order() {
     assert!(created.created && created.watch_id == 0);
     assert_eq!(created.header.unwrap().revision, 1);
     put(&mut kv, "k", "1").await;
+    // Read each event before the next change: a watcher that is behind gets several at once.
+    assert_eq!(shown(&stream.next().await), ["k=1@2"]);
     put(&mut kv, "other", "x").await;
     put(&mut kv, "k", "2").await;
-    kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() }).await.unwrap();
-    assert_eq!(shown(&stream.next().await), ["k=1@2"]);
     let second = stream.next().await;
     assert_eq!((shown(&second), second.header.unwrap().revision), (vec!["k=2@4 was 1".to_owned()], 4));
+    kv.call(pb::DeleteRangeRequest { key: Bytes::from_static(b"k"), ..Default::default() }).await.unwrap();
     assert_eq!(shown(&stream.next().await), ["k gone@5 was 2"]);
     fixture.server.stop().await;
 }

@@ -11,9 +11,7 @@ use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, Buf
 use tokio::net::TcpStream;
 use v1::watch_reply::Type;
 
-use crate::Fixture;
-
-const LIMIT: Duration = Duration::from_secs(20);
+use crate::{Fixture, HOUR_MS, PATIENCE};
 
 type Kv = Caller;
 
@@ -38,7 +36,7 @@ impl Stream {
     }
 
     async fn try_next(&mut self) -> Result<Option<v1::WatchReply>, tonic::Status> {
-        tokio::time::timeout(LIMIT, self.0.message()).await.expect("an answer in time")
+        tokio::time::timeout(PATIENCE, self.0.message()).await.expect("an answer in time")
     }
 
     async fn next(&mut self) -> v1::WatchReply {
@@ -216,7 +214,7 @@ async fn a_watch_of_a_service_tells_each_change_when_it_happens() {
         let register = |of: usize| {
             let mut services = services.clone();
             let check =
-                Some(v1::ServiceCheck { kind: Some(v1::service_check::Kind::TtlMs(60_000)), ..Default::default() });
+                Some(v1::ServiceCheck { kind: Some(v1::service_check::Kind::TtlMs(HOUR_MS)), ..Default::default() });
             let (service, address) = ("web".to_owned(), "10.0.0.1".to_owned());
             let instance = format!("{round}.{of}");
             let request = v1::ServiceRegisterRequest { service, instance, address, check, ..Default::default() };
@@ -225,7 +223,7 @@ async fn a_watch_of_a_service_tells_each_change_when_it_happens() {
         tokio::join!(register(0), register(1), register(2), register(3));
         let mut received = 0;
         while received < 4 {
-            let answer = tokio::time::timeout(LIMIT, stream.message()).await.expect("it needs no other change");
+            let answer = tokio::time::timeout(PATIENCE, stream.message()).await.expect("it needs no other change");
             received += answer.unwrap().unwrap().instances.len();
         }
     }
@@ -286,7 +284,7 @@ async fn things_of_other_primitives() {
     let mut locks = Caller::new(fixture.channel().await);
     let create = |id| v1::SessionCreateRequest {
         id: Some(id),
-        ttl_ms: Some(30_000),
+        ttl_ms: Some(HOUR_MS),
         name: "worker".into(),
         ..Default::default()
     };
@@ -345,7 +343,7 @@ async fn busy_kinds_are_watched_apart() {
     assert_eq!(counter.next().await.r#type(), Type::Synced);
     assert_eq!(any.next().await.r#type(), Type::Synced, "kind `any` has no counters");
     assert_eq!(pool.next().await.r#type(), Type::Synced);
-    let ttl = v1::LockAcquireRequest { name: "l".into(), ttl_ms: 60_000, ..Default::default() };
+    let ttl = v1::LockAcquireRequest { name: "l".into(), ttl_ms: HOUR_MS, ..Default::default() };
     locks.call(ttl).await.unwrap();
     let locked = any.change().await;
     for _ in 0..3 {
@@ -381,8 +379,9 @@ async fn bookmarks_tell_where_it_is() {
     compact(&fixture, revision).await;
     let bookmark = slow.next().await;
     assert_eq!((bookmark.r#type(), bookmark.revision), (Type::Bookmark, revision));
-    for n in 0..1_100 {
-        put(&mut kv, "b", &n.to_string()).await;
+    for _ in 0..11 {
+        let puts = (0..100).map(|_| async { put(&mut kv.clone(), "b", "").await });
+        futures_util::future::join_all(puts).await;
     }
     let bookmark = slow.next().await;
     assert!(bookmark.r#type() == Type::Bookmark && bookmark.revision >= revision + 1_000, "{bookmark:?}");
@@ -430,7 +429,7 @@ async fn the_ring_says_when_it_is_too_short() {
     let fixture = Fixture::start().await;
     let mut kv = Kv::new(fixture.channel().await);
     let mut sessions = Caller::new(fixture.channel().await);
-    let create = |id| v1::SessionCreateRequest { id: Some(id), ttl_ms: Some(30_000), ..Default::default() };
+    let create = |id| v1::SessionCreateRequest { id: Some(id), ttl_ms: Some(HOUR_MS), ..Default::default() };
     let first = sessions.call(create(1)).await.unwrap().into_inner().token;
     // A few commits with more changes than are kept.
     let mut tasks = Vec::new();
@@ -580,13 +579,13 @@ impl Lines {
 
     async fn next(&mut self) -> String {
         let mut line = String::new();
-        tokio::time::timeout(LIMIT, self.0.read_line(&mut line)).await.expect("a line in time").unwrap();
+        tokio::time::timeout(PATIENCE, self.0.read_line(&mut line)).await.expect("a line in time").unwrap();
         line.trim_end().to_owned()
     }
 
     async fn json(mut self) -> serde_json::Value {
         let mut text = String::new();
-        tokio::time::timeout(LIMIT, self.0.read_to_string(&mut text)).await.expect("an end in time").unwrap();
+        tokio::time::timeout(PATIENCE, self.0.read_to_string(&mut text)).await.expect("an end in time").unwrap();
         serde_json::from_str(&text).unwrap()
     }
 
@@ -691,12 +690,12 @@ async fn a_long_poll_never_goes_back() {
         let request = poll(&idle.resume, 0);
         tokio::spawn(async move { watches.call(request).await.unwrap().into_inner() })
     };
-    tokio::time::sleep(Duration::from_millis(50)).await;
+    fixture.until_metric("tenure_watch_streams", |open| open == 1.0).await;
     put_all(&mut kv, &["a/1", "a/2"], "y").await;
-    let woken = tokio::time::timeout(LIMIT, waiting).await.unwrap().unwrap();
+    let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
     assert_eq!((woken.events.len(), unmarked(&woken.resume)), (2, "4.1"));
     // The answer has the time of the event, not of the call.
-    let wall = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).unwrap().as_millis() as u64;
+    let wall = crate::unix_ms();
     let ages: Vec<_> = woken.events.iter().map(|event| wall.saturating_sub(event.unix_ms)).collect();
     assert!(ages.iter().all(|age| *age < 60_000), "{ages:?}");
     let (status, answer) = Lines::get(&fixture, "/v1/watch:poll?key=a/&prefix=true&resume=4.0", "").await;
