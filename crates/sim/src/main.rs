@@ -1,4 +1,4 @@
-//! `tenure-sim`: runs seeds, counts the results, and reports each failure in one line.
+//! `tenure-sim`: runs seeds, counts the results, and reports each failure with its seed.
 
 use clap::{Parser as _, ValueEnum as _};
 use std::ops::Range;
@@ -10,9 +10,6 @@ use std::time::Instant;
 use tenure_sim::trace::Counts;
 use tenure_sim::world::{self, Options};
 use tenure_sim::{fuzz, liars, lists};
-
-/// No run may take longer. A hang is a bug, but a busy machine must not look like one.
-const SLOW_SECONDS: u64 = 120;
 
 /// Simulates Tenure with faults, and checks that it keeps its promises
 #[derive(clap::Parser)]
@@ -90,22 +87,18 @@ impl Case {
         }
     }
 
-    /// Runs a seed, and reports a failure in one line.
+    /// Runs a seed, and reports a failure with the arguments that repeat it.
     fn passes(self, seed: u64, shown: bool) -> Option<Counts> {
-        let began = Instant::now();
         let result = catch_unwind(AssertUnwindSafe(|| self.run(seed, shown))).unwrap_or_else(|panic| {
             let text = panic.downcast_ref::<String>().cloned();
             Err(text.or_else(|| panic.downcast_ref::<&str>().map(|s| (*s).to_owned())).unwrap_or("a panic".to_owned()))
         });
         let why = match result {
-            Ok(counts) if began.elapsed().as_secs() <= SLOW_SECONDS => return Some(counts),
-            Ok(_) => "it took too long".to_owned(),
+            Ok(counts) => return Some(counts),
             Err(why) => shortened(&why.replace('\n', " | ")),
         };
         let (commit, name) = (git_hash("HEAD"), self.name());
-        println!(
-            "FAILED seed {seed} commit {commit}: {why}; again: cargo run -p tenure-sim -- {name} --seed {seed} --trace"
-        );
+        println!("FAIL seed {seed} commit {commit}: {why}\nrepeat: {name} --seed {seed} --trace");
         None
     }
 

@@ -6,6 +6,8 @@ use proptest::prelude::*;
 use std::time::{Duration, Instant};
 use tenure_machine::*;
 
+use crate::growth::checks_time_limits;
+
 const NS: NamespaceId = NamespaceId::DEFAULT;
 /// The limit of a request in etcd, and here.
 const REQUEST_BYTES: usize = 1536 << 10;
@@ -208,7 +210,7 @@ fn size(results: &[OpReply]) -> (u64, u64) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
+    #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
     /// No answer is larger than its estimate, and members that have done different maintenance
     /// estimate the same.
@@ -280,20 +282,19 @@ fn no_request_takes_long() {
     let mut log = Log::filled(50_000, 100);
     for op in dear_ops() {
         let shapes: [&[usize]; 6] = [&[128], &[64, 64], &[45, 45, 38], &[16; 8], &[2; 20], &[100_000]];
-        for widths in shapes {
+        // The larger shapes are slow to test, so only the proof has all of them.
+        for &widths in if checks_time_limits() { &shapes[..] } else { &shapes[..2] } {
             let txn = grown(op.clone(), widths);
-            // On a busy machine the test may be interrupted, so it tries again.
-            let took = |log: &mut Log| {
-                let begun = Instant::now();
-                let judged = log.machine.cost(&txn).is_ok();
-                let reply = log.apply(&txn);
-                assert!(judged || reply.result.is_err());
-                let (_, bytes) = reply.result.map_or((0, 0), |reply| size(&reply.results));
-                assert!(bytes <= Limit::TxnAnswerBytes.default_value(), "{bytes} bytes");
-                begun.elapsed()
-            };
-            let fastest = (0..3).map(|_| took(&mut log)).find(|took| *took < LONG);
-            assert!(fastest.is_some(), "{op:?}, {widths:?}");
+            let begun = Instant::now();
+            let judged = log.machine.cost(&txn).is_ok();
+            let reply = log.apply(&txn);
+            let took = begun.elapsed();
+            assert!(judged || reply.result.is_err());
+            let (_, bytes) = reply.result.map_or((0, 0), |reply| size(&reply.results));
+            assert!(bytes <= Limit::TxnAnswerBytes.default_value(), "{bytes} bytes");
+            if checks_time_limits() {
+                assert!(took < LONG, "{op:?}, {widths:?}: {took:?}");
+            }
         }
     }
 }

@@ -4,7 +4,8 @@
 //! Each load runs in two sizes, the second ten times the first. If the test measures the whole
 //! load, the second may take about ten times as long; if it measures a fixed part, about the same
 //! time. A quadratic step would take a hundred times as long, or ten times. Only the CPU time of
-//! this thread counts, so a busy machine has little effect.
+//! this thread counts, but other processes still disturb it through the caches. So the times are
+//! only compared by `cargo xtask proof latency`; `steps.rs` counts steps in every run.
 
 use tenure_machine::*;
 
@@ -103,27 +104,43 @@ fn cancel(name: &str, acquire: RequestId) -> Op {
     v1::LockCancelRequest { name, session, acquire, ..Default::default() }.into()
 }
 
-/// The CPU time of this thread in nanoseconds. `None` if this system does not report it.
-fn cpu() -> Option<u64> {
+/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+#[allow(clippy::disallowed_methods, reason = "this is the test, not the machine")]
+pub(crate) fn checks_time_limits() -> bool {
+    std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
+}
+
+/// The CPU time of this thread in nanoseconds.
+fn cpu() -> u64 {
     // The system updates the value when it switches to another thread.
     std::thread::yield_now();
-    std::fs::read_to_string("/proc/thread-self/schedstat").ok()?.split(' ').next()?.parse().ok()
+    let stats = std::fs::read_to_string("/proc/thread-self/schedstat").expect("Linux reports the CPU time of threads");
+    stats.split(' ').next().unwrap().parse().unwrap()
 }
 
 /// Runs a load in both sizes. `factor` is how much more of the measured part the large load has.
 /// `load` prepares a world and returns the part to measure.
 fn check(what: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
+    if checks_time_limits() {
+        compare_costs(what, factor, load);
+    } else {
+        let mut world = World::new();
+        load(&mut world, LARGE)(&mut world);
+    }
+}
+
+fn compare_costs(what: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
     let cost = |size: u64| {
         let once = |_| {
             let mut world = World::new();
             let measured = load(&mut world, size);
-            let begun = cpu()?;
+            let begun = cpu();
             measured(&mut world);
-            Some(cpu()? - begun)
+            cpu() - begun
         };
-        (0..3).filter_map(once).min()
+        (0..3).map(once).min().unwrap()
     };
-    let (Some(small), Some(large)) = (cost(SMALL), cost(LARGE)) else { return };
+    let (small, large) = (cost(SMALL), cost(LARGE));
     // Below a tenth of a millisecond, this would measure the clock.
     let small = small.max(100_000);
     assert!(large <= small * factor * ALLOWANCE, "{what}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");

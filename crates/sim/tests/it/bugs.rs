@@ -1,5 +1,8 @@
 //! Tests the checks themselves: each deliberate bug must be found by some seed, and by the check
 //! that is meant for it. Correct runs must pass.
+//!
+//! The search for a rare bug begins at a seed that is known to find it. If a change to the
+//! simulator makes such a test slow, `--nocapture` shows the seed to begin with.
 
 use std::ops::Range;
 use std::panic::catch_unwind;
@@ -39,12 +42,20 @@ fn caught_alone(bug: Bug, words: &[&str]) {
 
 /// A door that changes requests.
 fn request(spoil: fn(&mut Door<'_>), words: &[&str]) {
-    caught_in(Options { spoil_request: Some(spoil), ..Options::default() }, 0..300, words);
+    request_from(0, spoil, words);
+}
+
+fn request_from(seed: u64, spoil: fn(&mut Door<'_>), words: &[&str]) {
+    caught_in(Options { spoil_request: Some(spoil), ..Options::default() }, seed..seed + 300, words);
 }
 
 /// A door that changes answers.
 fn answer(spoil: fn(&Txn, &mut Reply), words: &[&str]) {
-    caught_in(Options { spoil_answer: Some(spoil), ..Options::default() }, 0..300, words);
+    answer_from(0, spoil, words);
+}
+
+fn answer_from(seed: u64, spoil: fn(&Txn, &mut Reply), words: &[&str]) {
+    caught_in(Options { spoil_answer: Some(spoil), ..Options::default() }, seed..seed + 300, words);
 }
 
 fn answer_alone(spoil: fn(&Txn, &mut Reply), words: &[&str]) {
@@ -121,7 +132,7 @@ fn a_renewal_answered_at_once() {
 fn a_folder_that_comes_back_refilled() {
     inside(
         Sabotage::ForgetStorage,
-        0..200,
+        18..218,
         &["an invalid message", "gave", "instead of", "is led by", "on a folder that is not its own"],
     );
 }
@@ -261,7 +272,8 @@ fn a_door_that_knows_a_newer_leader() {
 
 #[test]
 fn a_door_that_knows_a_newer_instance() {
-    request(
+    request_from(
+        31,
         |door| {
             for call in calls(door.txn) {
                 if let Call::ServiceHeartbeat(v1::ServiceHeartbeatRequest { service, instance, token, .. })
@@ -306,7 +318,7 @@ fn a_reader_beside_a_writer() {
         }
     };
     let seen = ["of lock rw went to", "which had not been ended", "a guarded write of lock rw"];
-    answer(spoil, &seen);
+    answer_from(19, spoil, &seen);
 }
 
 #[test]
@@ -325,7 +337,8 @@ fn a_publication_on_whatever_there_is() {
 
 #[test]
 fn a_lead_that_goes_to_somebody_else() {
-    request(
+    request_from(
+        122,
         |door| {
             for call in calls(door.txn) {
                 if let Call::LockRelease(release) = call {
@@ -377,7 +390,8 @@ fn a_confirmed_part_that_is_cancelled() {
 
 #[test]
 fn results_and_markers_that_go_early() {
-    request(
+    request_from(
+        56,
         |door| {
             for call in calls(door.txn) {
                 match call {
@@ -398,7 +412,8 @@ fn answers_that_are_forgotten_early() {
 
 #[test]
 fn ticks_that_are_taken_from_the_clock() {
-    request(
+    request_from(
+        21,
         |door| {
             if let Some(Op::Tick(tick)) = door.txn.then.first_mut() {
                 tick.at = door.wall_ms.clamp(tick.at, tick.next - 1);
@@ -413,7 +428,8 @@ fn ticks_that_are_taken_from_the_clock() {
 #[test]
 fn a_tick_that_ends_a_pause() {
     // It resumes another schedule.
-    request(
+    request_from(
+        27,
         |door| {
             let mut all = door.machine.objects::<Schedule>(NS, b"", None, 100).into_iter();
             if let Some(Op::Tick(_)) = door.txn.then.first()
@@ -448,7 +464,8 @@ fn duties_that_nobody_takes_over() {
 
 #[test]
 fn a_report_of_whoever_led_before() {
-    request(
+    request_from(
+        140,
         |door| {
             if let Some(Op::Probed(probed)) = door.txn.then.first_mut() {
                 probed.term = door.machine.position().term.0;
@@ -505,7 +522,7 @@ fn new_nodes(txn: &mut Txn) -> impl Iterator<Item = &mut NewNode> {
 
 #[test]
 fn a_write_behind_a_lost_one() {
-    caught_in(Options { bug: Some(Bug::SkipLostWrite), ..with_tree() }, 0..300, &["before it was lost"]);
+    caught_in(Options { bug: Some(Bug::SkipLostWrite), ..with_tree() }, 57..357, &["before it was lost"]);
 }
 
 #[test]
