@@ -19,15 +19,15 @@ use worker::Worker;
 /// Large enough to interrupt a process while it writes.
 const LARGE: usize = 8 << 20;
 
+const WORKER_ENTRY: &str = "a_worker_that_was_frozen_before_its_write_is_refused";
+
 /// The code of the [`Worker`]s. Each one writes its own token, again and again.
-#[test]
-fn worker() {
-    let Some(task) = worker::task() else { return };
-    let [how, path, number] = &task[..] else { panic!("{task:?}") };
+fn work(task: &[&str]) {
+    let [how, path, number] = *task else { panic!("{task:?}") };
     let number: u64 = number.parse().unwrap();
     let token = Token::new(number);
     let write = |content: &[u8]| files::write(path, token, content);
-    let result = match how.as_str() {
+    let result = match how {
         "once" => {
             files::raise(path, token).unwrap();
             worker::pauses("ready");
@@ -40,15 +40,22 @@ fn worker() {
         }
         "for-ever" => {
             println!("ready");
-            b"ab".iter().cycle().try_for_each(|letter| write(&vec![*letter; LARGE]))
+            b"ab".iter().cycle().try_for_each(|letter| {
+                if Path::new(path).with_extension("pause").exists() {
+                    worker::pauses("paused");
+                }
+                write(&vec![*letter; LARGE])
+            })
         }
         "every-third" => {
             worker::pauses("ready");
             for number in (number..number + 90).step_by(3) {
-                match files::write(path, Token::new(number), number.to_string()) {
+                // The lock is not fair, so on a slow disk the others may keep it for too long.
+                until(|| match files::write(path, Token::new(number), number.to_string()) {
+                    Err(error) if matches!(error.problem, Problem::Busy(_)) => false,
                     Err(error) if !error.is_stale() => panic!("{error}"),
-                    _ => {}
-                }
+                    _ => true,
+                });
             }
             Ok(())
         }
@@ -120,6 +127,7 @@ fn until(mut condition: impl FnMut() -> bool) {
 /// A stale write, with and without a guard.
 #[test]
 fn a_worker_that_was_frozen_before_its_write_is_refused() {
+    worker::divert(work);
     for (how, last) in [("once", "34"), ("once-unguarded", "33")] {
         let guarded = Guarded::new();
         let mut old = guarded.worker(how, 33);
@@ -144,8 +152,11 @@ fn a_worker_that_is_frozen_in_its_write_is_named_and_overtaken() {
     let busy = files::raise(guarded.file(), Token::new(34)).unwrap_err();
     assert!(matches!(busy.problem, Problem::Busy(Some(pid)) if pid == old.process.id()), "{busy}");
 
+    // The lock is not fair: without a pause, the worker could take it again and again.
+    fs::write(guarded.file().with_extension("pause"), "").unwrap();
     old.thaw();
     files::write(guarded.file(), Token::new(34), "34").unwrap();
+    old.resume();
     old.says("refused");
     assert_eq!(guarded.content(), "34");
 }
@@ -183,7 +194,7 @@ fn a_worker_that_is_killed_in_its_write_leaves_the_old_content_or_the_new_one() 
 
         if let Ok(content) = fs::read(guarded.file()) {
             assert_eq!(content.len(), LARGE, "round {round}");
-            assert!(content.iter().all(|byte| *byte == content[0]), "round {round}: a mix");
+            assert!(content == vec![content[0]; LARGE], "round {round}: a mix");
         }
         // The lock is free, and this replaces the file that was left behind.
         files::raise(guarded.file(), Token::new(2 * round + 1)).unwrap();
@@ -199,12 +210,14 @@ fn three_processes_never_write_over_a_newer_one() {
     let mut workers: Vec<Worker> = (1..=3).map(|first| guarded.worker("every-third", first)).collect();
     workers.iter_mut().for_each(Worker::resume);
     let mut last: u64 = 0;
-    until(|| {
-        let now = fs::read_to_string(guarded.file()).map_or(0, |content| content.parse().unwrap());
-        assert!(now >= last, "{now} was written over {last}");
-        last = now;
-        last == 90
-    });
+    while last < 90 {
+        let before = last;
+        until(|| {
+            last = fs::read_to_string(guarded.file()).map_or(0, |content| content.parse().unwrap());
+            last != before
+        });
+        assert!(last > before, "{last} was written over {before}");
+    }
     for worker in &mut workers {
         worker.says("written");
     }
@@ -288,6 +301,7 @@ fn a_file_that_is_mounted_by_itself_is_refused_with_the_way_out() {
 
 /// The script in docs/guards-objects.md, used together with this library.
 #[test]
+#[ignore = "needs flock"]
 fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
     let page = fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guards-objects.md")).unwrap();
     let (_, script) = page.split_once("```sh\n# publish.sh\n").unwrap();
@@ -301,7 +315,8 @@ fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
-        shell.stdin.take().unwrap().write_all(format!("by {token}").as_bytes()).unwrap();
+        // A script that refuses the token may end before this.
+        let _ = shell.stdin.take().unwrap().write_all(format!("by {token}").as_bytes());
         shell.wait().unwrap().success()
     };
     assert!(publish("33"));

@@ -40,7 +40,11 @@ const BUCKET: &str = "guarded";
 fn server() -> SocketAddr {
     static SERVER: OnceLock<(Child, SocketAddr)> = OnceLock::new();
     let (_, address) = SERVER.get_or_init(|| {
-        let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+        // A socket that is bound but does not listen reserves the port for the server.
+        let reservation = tokio::net::TcpSocket::new_v4().unwrap();
+        reservation.set_reuseaddr(true).unwrap();
+        reservation.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let address = reservation.local_addr().unwrap();
         let folder = tempfile::tempdir().unwrap().keep();
         std::fs::create_dir(folder.join(BUCKET)).unwrap();
         // The shell stops the server when its input is closed, which happens whenever this process
@@ -131,12 +135,13 @@ fn fresh() -> Path {
     Path::from(format!("{}/report", NEXT.fetch_add(1, Ordering::Relaxed)))
 }
 
+const WORKER_ENTRY: &str = "a_worker_that_was_frozen_before_its_write_is_refused";
+
 /// The code of the [`Worker`]s: they read the object, pause, and write it with token 33.
-#[tokio::test]
-async fn worker() {
-    let Some(task) = worker::task() else { return };
-    let [how, address, path, size] = &task[..] else { panic!("{task:?}") };
-    let (store, path) = (s3_at(address), Path::from(path.as_str()));
+#[tokio::main(flavor = "current_thread")]
+async fn work(task: &[&str]) {
+    let [how, address, path, size] = *task else { panic!("{task:?}") };
+    let (store, path) = (s3_at(address), Path::from(path));
     let content = b"old".repeat(size.parse().unwrap());
     if how == "guarded" {
         let mut object = GuardedStore::new(store).open(path, Token::new(33)).await.unwrap();
@@ -175,14 +180,16 @@ async fn overtake(how: &str, path: &Path, mut frozen: Worker) {
     }
 }
 
-#[tokio::test]
-async fn a_worker_that_was_frozen_before_its_write_is_refused() {
+#[test]
+fn a_worker_that_was_frozen_before_its_write_is_refused() {
+    worker::divert(work);
+    let runtime = tokio::runtime::Runtime::new().unwrap();
     for how in ["guarded", "unguarded"] {
         let path = fresh();
         let mut old = start_worker(how, server(), &path, 1);
         old.freeze();
         old.resume();
-        overtake(how, &path, old).await;
+        runtime.block_on(overtake(how, &path, old));
     }
 }
 

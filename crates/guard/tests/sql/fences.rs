@@ -8,8 +8,8 @@ use tenure_guard::{Error, Token, Tx};
 use tokio::task::JoinSet;
 
 use crate::servers::{Home, Line, Served, home, pool, statement};
-use crate::tests;
 use crate::worker::{Worker, pauses};
+use crate::{has_time_limits, tests, wait_for};
 
 tests! {
     the_highest_token_wins: postgres mysql sqlite;
@@ -160,17 +160,22 @@ async fn a_worker_that_is_frozen_in_its_transaction_is_named<DB: Served>() {
         _ => "select 'lock'",
     };
     let sessions = line.see(session).await;
+    // This pool has the default timeouts, which must end the wait.
+    let pool = sqlx::Pool::<DB>::connect(&home.url).await.unwrap();
     let began = Instant::now();
-    let raise = async || Tx::begin(&home.pool).await?.fence("reports/nightly", Token::new(34)).await?.commit().await;
+    let raise = async || Tx::begin(&pool).await?.fence("reports/nightly", Token::new(34)).await?.commit().await;
     let Err(Error::Blocked(error)) = raise().await else { panic!("two holders") };
-    assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
+    if has_time_limits() {
+        assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
+    }
     assert!(sessions.len() == 1 && error.contains(&sessions[0]), "{sessions:?} {error}");
     // When the process ends, the row is unlocked and its changes are undone.
     drop(frozen);
-    let until = Instant::now() + Duration::from_secs(20);
-    while let Err(error) = raise().await {
-        assert!(matches!(error, Error::Blocked(_)) && Instant::now() < until, "{error}");
-    }
+    wait_for("the fence to be free", async || match raise().await {
+        Err(Error::Blocked(_)) => false,
+        other => other.map(|()| true).unwrap(),
+    })
+    .await;
     assert_eq!(line.see(WRITER).await, ["0"]);
 }
 
@@ -267,7 +272,7 @@ async fn the_example_of_the_guide_waits_for_other_writers<DB: Served>() {
         }
     };
     let writes = async {
-        tokio::time::sleep(Duration::from_millis(200)).await;
+        home.await_blocked().await;
         other.run("commit").await;
     };
     tokio::join!(waits, writes);

@@ -3,18 +3,17 @@
 use std::io::Write as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Duration;
 
 use tenure_guard::{Error, Token, Tx, install};
 
 use crate::servers::{Home, Served, home, pool, statement};
-use crate::tests;
+use crate::{LIMIT, tests};
 
 tests! {
-    eight_processes_install_at_once: postgres mysql sqlite;
+    eight_processes_install_at_once: postgres mysql sqlite3;
     programs_go_on_while_the_pack_is_upgraded: postgres mysql sqlite;
     an_upgrade_waits_for_no_transaction: postgres mysql;
-    a_dump_of_data_is_loaded_beside_the_guards: postgres mysql sqlite;
+    a_dump_of_data_is_loaded_beside_the_guards: postgres mysql sqlite3;
     a_role_without_functions_has_the_tables: postgres mysql;
     each_schema_has_its_own_guards: postgres;
     installing_again_repairs_the_functions: postgres;
@@ -47,7 +46,8 @@ fn client<DB: Served>(url: &str) -> Child {
         "mysql" => on_database::<DB>("mariadb", &[], url),
         _ => on_database::<DB>("sqlite3", &["-bail"], url),
     };
-    client.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap()
+    client.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+    client.spawn().unwrap_or_else(|error| panic!("{client:?}: {error}"))
 }
 
 async fn eight_processes_install_at_once<DB: Served>() {
@@ -109,7 +109,7 @@ async fn an_upgrade_waits_for_no_transaction<DB: Served>() {
         home.line().await.run("drop function tenure_once").await;
     }
     let frozen = Tx::begin(&home.pool).await.unwrap().fence("r", Token::new(1)).await.unwrap();
-    let done = tokio::time::timeout(Duration::from_secs(20), install(&home.pool)).await;
+    let done = tokio::time::timeout(LIMIT, install(&home.pool)).await;
     assert!(matches!(done, Ok(Ok(()))), "{done:?}");
     frozen.commit().await.unwrap();
 }
@@ -130,7 +130,7 @@ async fn a_dump_of_data_is_loaded_beside_the_guards<DB: Served>() {
     if DB::KIND == "sqlite" {
         dump.arg(".dump --data-only");
     }
-    let dump = dump.output().unwrap();
+    let dump = dump.output().unwrap_or_else(|error| panic!("{dump:?}: {error}"));
     assert!(dump.status.success(), "{dump:?}");
     let mut client = client::<DB>(&new.url);
     client.stdin.take().unwrap().write_all(&dump.stdout).unwrap();

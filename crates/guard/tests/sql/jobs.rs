@@ -1,35 +1,37 @@
 //! Workers that die at any point of a job: each job takes effect once, and none is lost.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use tenure_client::{Client, NewJob};
+use tenure_client::{Client, ClientOptions, NewJob, v1};
 use tenure_guard::Tx;
 
 use crate::servers::{Served, home, pool, tenure};
-use crate::tests;
 use crate::worker::{Worker, pauses};
+use crate::{LIMIT, tests, wait_for};
 
 tests! {
     a_worker_dies_at_each_point_of_a_job: postgres mysql sqlite;
 }
 
-/// The points where a worker may die. With the last one it does not die.
-const POINTS: [&str; 6] = ["received", "marked", "written", "committed", "acknowledged", "never"];
+/// The points where a worker may die.
+const POINTS: [&str; 5] = ["received", "marked", "written", "committed", "acknowledged"];
 
-/// A worker that processes jobs until there are none. It pauses at a given point, to be killed
-/// there.
+/// A worker that processes jobs. It pauses at a given point, to be killed there.
 pub(crate) async fn work<DB: Served>(url: &str, endpoint: &str, pause: &str) {
     let pool = pool::<DB>(url).await;
-    let client = Client::connect([endpoint]).await.unwrap();
+    let client = Client::with_options([endpoint], ClientOptions::default().timeout(LIMIT)).unwrap();
     let reach = |point| {
         if point == pause {
             pauses("reached")
         }
     };
+    // Only a job that will not be acknowledged has to return to the queue soon.
+    let acknowledges = ["acknowledged", "never"].contains(&pause);
+    let visibility = Duration::from_secs(if acknowledges { 3_600 } else { 2 });
     loop {
-        let receive = client.queue("work").receive().visibility(Duration::from_secs(2));
-        let jobs = receive.wait(Duration::from_secs(4)).await.unwrap();
-        let Some(job) = jobs.first() else { break };
+        let receive = client.queue("work").receive().visibility(visibility);
+        let jobs = receive.wait(Duration::from_secs(20)).await.unwrap();
+        let Some(job) = jobs.first() else { continue };
         reach("received");
         let mut tx = Tx::begin(&pool).await.unwrap();
         // The payload identifies the job. Its id would work too.
@@ -45,7 +47,6 @@ pub(crate) async fn work<DB: Served>(url: &str, endpoint: &str, pause: &str) {
         job.ack().await.unwrap();
         reach("acknowledged");
     }
-    println!("done");
 }
 
 async fn a_worker_dies_at_each_point_of_a_job<DB: Served>() {
@@ -55,20 +56,16 @@ async fn a_worker_dies_at_each_point_of_a_job<DB: Served>() {
     let tenure = tenure().await;
     let names: Vec<String> = (0..20).map(|number| format!("job {number:02}")).collect();
     tenure.client.queue("work").enqueue_all(names.iter().map(|name| NewJob::new(name.as_str()))).await.unwrap();
+    let start = |point| Worker::start(&["works", DB::KIND, &home.url, &tenure.endpoint, point]);
     for point in POINTS {
-        let mut worker = Worker::start(&["works", DB::KIND, &home.url, &tenure.endpoint, point]);
-        if point == "never" {
-            worker.says("done");
-        } else {
-            worker.says("reached");
-        }
         // Dropping a worker kills it like `kill -9`.
+        start(point).says("reached");
     }
-    let until = Instant::now() + Duration::from_secs(20);
-    while !tenure.jobs("work", "leased").await.unwrap().is_empty() {
-        assert!(Instant::now() < until, "a job is still out");
-        Worker::start(&["works", DB::KIND, &home.url, &tenure.endpoint, "never"]).says("done");
-    }
-    assert!(tenure.jobs("work", "ready").await.unwrap().is_empty());
+    let _survivor = start("never");
+    wait_for("all jobs to be done", async || {
+        let request = v1::QueueGetRequest { name: "work".to_owned(), ..Default::default() };
+        tenure.client.read(request).await.unwrap().queue.unwrap().done == names.len() as u64
+    })
+    .await;
     assert_eq!(line.see("select job from effect order by job").await, names);
 }

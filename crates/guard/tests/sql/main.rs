@@ -14,30 +14,47 @@ mod transactions;
 mod worker;
 
 use std::future::Future;
+use std::time::{Duration, Instant};
+
+/// The limit of every wait. It only ends a test that hangs.
+const LIMIT: Duration = Duration::from_secs(60);
+
+const WORKER_ENTRY: &str = "fences::a_worker_that_is_frozen_before_its_transaction_is_refused::sqlite";
 
 /// The code of a [`worker::Worker`].
-#[test]
-fn worker() {
-    let Some(task) = worker::task() else { return };
-    let task: Vec<&str> = task.iter().map(String::as_str).collect();
-    run(async {
-        match task[..] {
-            ["writes", "postgres", url, token, pause] => fences::write::<sqlx::Postgres>(url, token, pause).await,
-            ["writes", "mysql", url, token, pause] => fences::write::<sqlx::MySql>(url, token, pause).await,
-            ["writes", "sqlite", url, token, pause] => fences::write::<sqlx::Sqlite>(url, token, pause).await,
-            ["works", "postgres", url, endpoint, pause] => jobs::work::<sqlx::Postgres>(url, endpoint, pause).await,
-            ["works", "mysql", url, endpoint, pause] => jobs::work::<sqlx::MySql>(url, endpoint, pause).await,
-            ["works", "sqlite", url, endpoint, pause] => jobs::work::<sqlx::Sqlite>(url, endpoint, pause).await,
-            _ => panic!("{task:?}"),
-        }
-    });
+async fn work(task: &[&str]) {
+    match *task {
+        ["writes", "postgres", url, token, pause] => fences::write::<sqlx::Postgres>(url, token, pause).await,
+        ["writes", "mysql", url, token, pause] => fences::write::<sqlx::MySql>(url, token, pause).await,
+        ["writes", "sqlite", url, token, pause] => fences::write::<sqlx::Sqlite>(url, token, pause).await,
+        ["works", "postgres", url, endpoint, pause] => jobs::work::<sqlx::Postgres>(url, endpoint, pause).await,
+        ["works", "mysql", url, endpoint, pause] => jobs::work::<sqlx::MySql>(url, endpoint, pause).await,
+        ["works", "sqlite", url, endpoint, pause] => jobs::work::<sqlx::Sqlite>(url, endpoint, pause).await,
+        _ => panic!("{task:?}"),
+    }
 }
 
-fn run<T>(test: impl Future<Output = T>) -> T {
-    tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap().block_on(test)
+fn run(test: impl Future<Output = ()>) {
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build().unwrap();
+    worker::divert(|task| runtime.block_on(work(task)));
+    runtime.block_on(test);
 }
 
-/// Creates a test from each function, for each of the given databases.
+async fn wait_for(what: &str, mut ready: impl AsyncFnMut() -> bool) {
+    let until = Instant::now() + LIMIT;
+    while !ready().await {
+        assert!(Instant::now() < until, "gave up waiting for {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+/// Whether this run is a benchmark on an idle machine: `cargo xtask proof latency`.
+fn has_time_limits() -> bool {
+    std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
+}
+
+/// Creates a test from each function, for each of the given databases. `pgbouncer` is PostgreSQL
+/// with that pooler, and `sqlite3` is SQLite with its command-line program.
 macro_rules! tests {
     ($($name:ident: $($database:ident)*;)*) => {$(
         mod $name {
@@ -46,14 +63,26 @@ macro_rules! tests {
     )*};
     (@one $name:ident postgres) => {
         #[test]
+        #[ignore = "needs PostgreSQL"]
+        fn postgres() { crate::run(super::$name::<sqlx::Postgres>()) }
+    };
+    (@one $name:ident pgbouncer) => {
+        #[test]
+        #[ignore = "needs PostgreSQL, PgBouncer"]
         fn postgres() { crate::run(super::$name::<sqlx::Postgres>()) }
     };
     (@one $name:ident mysql) => {
         #[test]
+        #[ignore = "needs MariaDB"]
         fn mysql() { crate::run(super::$name::<sqlx::MySql>()) }
     };
     (@one $name:ident sqlite) => {
         #[test]
+        fn sqlite() { crate::run(super::$name::<sqlx::Sqlite>()) }
+    };
+    (@one $name:ident sqlite3) => {
+        #[test]
+        #[ignore = "needs sqlite3"]
         fn sqlite() { crate::run(super::$name::<sqlx::Sqlite>()) }
     };
 }

@@ -10,7 +10,7 @@ use tenure_guard::relay::{Error, Relay, Swept};
 use tenure_guard::{Dialect, Tx};
 
 use crate::servers::{Home, Line, Served, Tenure, home, pool, statement, tenure};
-use crate::tests;
+use crate::{LIMIT, has_time_limits, tests, wait_for};
 
 tests! {
     a_deleted_row_does_not_hide_the_next: postgres mysql sqlite;
@@ -85,7 +85,7 @@ async fn a_sweep_ends_while_programs_write<DB: Served>() {
     };
     let sweeps = async {
         for _ in 0..5 {
-            let swept = tokio::time::timeout(Duration::from_secs(20), relay.sweep()).await;
+            let swept = tokio::time::timeout(LIMIT, relay.sweep()).await;
             assert!(matches!(swept, Ok(Ok(_))), "{swept:?}");
         }
         is_over.store(true, Ordering::Relaxed);
@@ -111,16 +111,8 @@ impl Drop for Program {
     }
 }
 
-async fn await_mail(tenure: &Tenure, count: usize, limit: Duration) -> Vec<String> {
-    let until = Instant::now() + limit;
-    loop {
-        let all = mail(tenure).await;
-        if all.len() >= count {
-            return all;
-        }
-        assert!(Instant::now() < until, "{} of {count} messages after {limit:?}", all.len());
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+async fn await_mail(tenure: &Tenure, count: usize) {
+    wait_for(&format!("{count} messages"), async || mail(tenure).await.len() >= count).await;
 }
 
 async fn an_open_transaction_of_others_delays_nothing<DB: Served>() {
@@ -131,13 +123,15 @@ async fn an_open_transaction_of_others_delays_nothing<DB: Served>() {
     other.run("insert into other values (1)").await;
     let _relay = Program::start(&home, &tenure);
     post(&home, "first").await;
-    await_mail(&tenure, 1, Duration::from_secs(20)).await;
+    await_mail(&tenure, 1).await;
     // The relay is running now.
     let began = Instant::now();
     post(&home, "second").await;
-    await_mail(&tenure, 2, Duration::from_secs(5)).await;
+    await_mail(&tenure, 2).await;
     println!("{}: relayed after {:?}", DB::KIND, began.elapsed());
-    assert!(began.elapsed() < Duration::from_secs(1));
+    if has_time_limits() {
+        assert!(began.elapsed() < Duration::from_secs(1));
+    }
 }
 
 async fn one_message_that_cannot_be_sent_stops_no_other<DB: Served>() {
@@ -260,7 +254,7 @@ async fn a_relay_trusts_the_authority_of_the_cluster<DB: Served>() {
     let mut program = Command::new(env!("CARGO_BIN_EXE_tenure-relay"));
     program.args(["--database", &home.url, "--endpoints", &endpoint, "--cacert"]).arg(file.path());
     let _relay = Program(program.spawn().unwrap());
-    await_mail(&tenure, 1, Duration::from_secs(20)).await;
+    await_mail(&tenure, 1).await;
 }
 
 async fn a_relay_is_killed_again_and_again<DB: Served>() {
@@ -273,6 +267,7 @@ async fn a_relay_is_killed_again_and_again<DB: Served>() {
     let killer = async {
         for round in 0..25_u64 {
             let program = Program::start(&home, &tenure);
+            // Each round kills the relay at another point of its work.
             tokio::time::sleep(Duration::from_millis(30 + round * 7 % 60)).await;
             drop(program);
         }
@@ -280,11 +275,9 @@ async fn a_relay_is_killed_again_and_again<DB: Served>() {
     tokio::join!(writer, killer);
     // From here on, two relays run at once.
     let _relays = [Program::start(&home, &tenure), Program::start(&home, &tenure)];
-    let all = await_mail(&tenure, 600, Duration::from_secs(30)).await;
-    let until = Instant::now() + Duration::from_secs(10);
-    while !home.line().await.see("select dedup_key from tenure_outbox").await.is_empty() {
-        assert!(Instant::now() < until, "rows stay behind");
-    }
-    assert_eq!(mail(&tenure).await, all);
+    let mut line = home.line().await;
+    let count = "select cast(count(*) as char(3)) from tenure_outbox";
+    wait_for("the outbox to be empty", async || line.see(count).await == ["0"]).await;
+    let all = mail(&tenure).await;
     assert_eq!(all, (0..600).map(|number| format!("{number:03}")).collect::<Vec<_>>());
 }

@@ -1,17 +1,17 @@
 //! Starts PostgreSQL, MariaDB, SQLite, PgBouncer and Tenure for tests. MariaDB is used for MySQL.
 
 use std::ffi::OsStr;
-use std::net::TcpListener;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::time::Duration;
 
 use sqlx::pool::PoolOptions;
 use sqlx::{Connection as _, Pool};
 use tenure_client::{Client, ClientOptions, Error, v1};
 use tenure_guard::{Dialect, Pack, install};
+
+use crate::{LIMIT, wait_for};
 
 /// A database that tests can start.
 pub(crate) trait Served: Dialect {
@@ -38,12 +38,51 @@ pub(crate) async fn home<DB: Served>() -> Home<DB> {
 
 /// Waits until the server listens.
 pub(crate) async fn pool<DB: Dialect>(url: &str) -> Pool<DB> {
-    PoolOptions::new().max_connections(8).acquire_timeout(Duration::from_secs(60)).connect(url).await.unwrap()
+    let mut options = PoolOptions::<DB>::new().max_connections(8).acquire_timeout(LIMIT);
+    if url.starts_with("sqlite:") {
+        // Installing the pack resets the timeout, so it is set again before each use.
+        options = options
+            .after_connect(|connection, _| Box::pin(async { DB::execute(connection, PATIENCE, &[]).await.map(drop) }))
+            .before_acquire(|connection, _| {
+                Box::pin(async { DB::execute(connection, PATIENCE, &[]).await.map(|_| true) })
+            });
+    }
+    options.connect(url).await.unwrap()
 }
+
+/// SQLite's lock is not fair, so under contention a connection may miss the usual 5 seconds.
+const PATIENCE: &str = "pragma busy_timeout = 60000";
 
 impl<DB: Dialect> Home<DB> {
     pub(crate) async fn line(&self) -> Line<DB> {
-        Line(DB::Connection::connect(&self.url).await.unwrap())
+        let mut line = Line(DB::Connection::connect(&self.url).await.unwrap());
+        if self.url.starts_with("sqlite:") {
+            line.run(PATIENCE).await;
+        }
+        line
+    }
+}
+
+impl<DB: Served> Home<DB> {
+    /// Waits until a statement, which the test has started, is blocked by an open transaction.
+    pub(crate) async fn await_blocked(&self) {
+        let mut line = self.line().await;
+        let blocked = match DB::KIND {
+            "postgres" => {
+                "select 'yes' from pg_stat_activity where wait_event_type = 'Lock' and datname = current_database()"
+            }
+            "mysql" => {
+                "select 'yes' from information_schema.processlist
+                 where db = database() and id <> connection_id() and info like 'insert%'"
+            }
+            // SQLite does not list its waiters, so a later writer stands for the statement.
+            _ => {
+                line.run("pragma busy_timeout = 50").await;
+                let error = line.try_run("begin immediate").await.unwrap_err();
+                return assert!(error.contains("locked"), "{error}");
+            }
+        };
+        wait_for("a blocked statement", async || !line.see(blocked).await.is_empty()).await;
     }
 }
 
@@ -83,11 +122,15 @@ impl Served for sqlx::Postgres {
         static SERVER: OnceLock<Server> = OnceLock::new();
         let server = SERVER.get_or_init(|| {
             let folder = folder("postgres");
-            let (port, data) = (free_port(), folder.join("data"));
+            let (port, data) = (reserved_port(), folder.join("data"));
             let initdb = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync", "-D"];
             finish(program("initdb", "postgres").args(initdb).arg(&data));
             let mut start = program("postgres", "postgres");
-            start.arg("-D").arg(&data).args(["-p", &port.to_string(), "-c", "fsync=off", "-k"]).arg(&folder);
+            start
+                .arg("-D")
+                .arg(&data)
+                .args(["-p", &port.to_string(), "-c", "fsync=off", "-h", "127.0.0.1", "-k"])
+                .arg(&folder);
             Server::start(start, "QUIT", folder, port)
         });
         let root = format!("postgres://postgres@127.0.0.1:{}/", server.port);
@@ -103,13 +146,14 @@ impl Served for sqlx::MySql {
         static SERVER: OnceLock<Server> = OnceLock::new();
         let server = SERVER.get_or_init(|| {
             let folder = folder("mysql");
-            let (port, data) = (free_port(), format!("--datadir={}", folder.join("data").display()));
+            let (port, data) = (reserved_port(), format!("--datadir={}", folder.join("data").display()));
             let install = ["--auth-root-authentication-method=normal", "--skip-test-db", &data];
             finish(program("mariadb-install-db", "mysql").args(install));
             // The defaults of the package would use a shared socket and pid file.
             let mut start = program("mariadbd", "mysql");
             let own = |name: &str| format!("--{name}={}", folder.join(name).display());
             start.args([data, own("socket"), own("pid-file"), format!("--port={port}")]);
+            start.args(["--bind-address=127.0.0.1", "--innodb-flush-log-at-trx-commit=0"]);
             Server::start(start, "KILL", folder, port)
         });
         let root = format!("mysql://root@127.0.0.1:{}/", server.port);
@@ -126,7 +170,9 @@ impl Served for sqlx::Sqlite {
         let server = FOLDER.get_or_init(|| {
             let mut nothing = Command::new("sleep");
             nothing.arg("infinity");
-            Server::start(nothing, "KILL", folder("sqlite"), 0)
+            // In memory if possible, because some tests commit thousands of times.
+            let directory = tempfile::Builder::new().prefix("tenure-guard-sqlite-").tempdir_in("/dev/shm");
+            Server::start(nothing, "KILL", directory.map_or_else(|_| folder("sqlite"), tempfile::TempDir::keep), 0)
         });
         format!("sqlite:{}?mode=rwc", server.folder.join(new_name()).display())
     }
@@ -161,20 +207,25 @@ impl Tenure {
 }
 
 pub(crate) async fn tenure() -> Tenure {
-    let folder = folder("tenure");
-    let port = free_port();
-    let endpoint = format!("127.0.0.1:{port}");
     let mut start = Command::new(tenure_program());
+    let folder = folder("tenure");
     // It accepts plain text too.
-    start.args(["serve", "--auto-tls", "--listen", &endpoint, "--data-dir"]).arg(folder.join("data"));
-    let server = Server::start(start, "KILL", folder, port);
-    let options = ClientOptions::default().timeout(Duration::from_secs(60));
+    start.args(["serve", "--auto-tls", "--listen", "127.0.0.1:0", "--data-dir"]).arg(folder.join("data"));
+    let server = Server::start(start, "KILL", folder, 0);
+    let address = || {
+        let log = std::fs::read_to_string(server.folder.join("log")).ok()?;
+        Some(log.split_once("serving on ")?.1.split_once(" at revision")?.0.to_owned())
+    };
+    wait_for("Tenure to report its address", async || address().is_some()).await;
+    let endpoint = address().unwrap();
+    let options = ClientOptions::default().timeout(LIMIT);
     let client = Client::with_options([&endpoint], options).unwrap();
     client.issuer().await.unwrap();
     Tenure { endpoint, client, server }
 }
 
-/// The program from the variable `TENURE`, or the result of `cargo build` in this workspace.
+/// The program from the variable `TENURE`, or the one of this workspace. `cargo test` in the root
+/// builds it, but `cargo test -p tenure-guard` does not.
 fn tenure_program() -> PathBuf {
     let built = || std::env::current_exe().unwrap().ancestors().nth(2).unwrap().join("tenure");
     let program = std::env::var_os("TENURE").map_or_else(built, PathBuf::from);
@@ -185,7 +236,7 @@ fn tenure_program() -> PathBuf {
 /// PgBouncer in transaction mode, with one connection to the database of `url`.
 pub(crate) fn pgbouncer(url: &str) -> (Server, String) {
     let folder = folder("pgbouncer");
-    let port = free_port();
+    let port = reserved_port();
     let (server, database) = url.rsplit_once('/').unwrap();
     let upstream = server.rsplit_once(':').unwrap().1;
     let settings = format!(
@@ -265,11 +316,13 @@ fn new_name() -> String {
     format!("t{}", GIVEN.fetch_add(1, Ordering::Relaxed))
 }
 
-fn free_port() -> u16 {
-    // These ports are below the range that the system uses for outgoing connections.
-    static GIVEN: AtomicU32 = AtomicU32::new(0);
-    let first = std::process::id().wrapping_mul(97);
-    let mut ports = std::iter::repeat_with(|| 10_000 + (first + GIVEN.fetch_add(1, Ordering::Relaxed)) % 20_000);
-    let free = ports.find(|port| TcpListener::bind(("127.0.0.1", *port as u16)).is_ok());
-    free.expect("the search has no end") as u16
+/// A port that stays reserved until this process ends, by a socket that does not listen. Linux
+/// gives it to no other program, but a server with `SO_REUSEADDR` can listen there.
+fn reserved_port() -> u16 {
+    let socket = tokio::net::TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let port = socket.local_addr().unwrap().port();
+    std::mem::forget(socket);
+    port
 }

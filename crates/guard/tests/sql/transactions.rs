@@ -6,7 +6,7 @@ use sqlx::Row as _;
 use tenure_guard::{Error, Token, Tx};
 
 use crate::servers::{Home, Served, home, pgbouncer, pool, statement};
-use crate::tests;
+use crate::{LIMIT, has_time_limits, tests};
 
 tests! {
     an_ignored_error_makes_the_commit_fail: postgres mysql;
@@ -18,7 +18,7 @@ tests! {
     names_that_differ_in_one_byte_are_different: postgres mysql sqlite;
     a_request_is_answered_once: postgres mysql sqlite;
     a_key_that_is_deleted_meanwhile_is_new: postgres;
-    clients_share_one_connection_of_pgbouncer: postgres;
+    clients_share_one_connection_of_pgbouncer: pgbouncer;
     keys_do_not_depend_on_the_system: postgres;
     what_was_committed_survives_a_power_cut: sqlite;
     the_cost_of_a_fence: postgres mysql sqlite;
@@ -111,9 +111,7 @@ async fn a_key_that_is_rolled_back_is_free<DB: Served>() {
                 second.commit().await.map(|()| is_first)
             }
         });
-        // This is usually long enough for it to reach the key. The result is the same if it is
-        // late.
-        tokio::time::sleep(Duration::from_millis(100)).await;
+        home.await_blocked().await;
         assert!(!second.is_finished(), "it must not decide before the first has");
         if commits {
             first.commit().await.unwrap()
@@ -273,9 +271,7 @@ async fn clients_share_one_connection_of_pgbouncer<DB: Served>() {
     let (_bouncer, url) = pgbouncer(&home.url);
     let options = || url.parse::<sqlx::postgres::PgConnectOptions>().unwrap().extra_float_digits(None);
     let client = async |number: i64| {
-        let pool = sqlx::pool::PoolOptions::<sqlx::Postgres>::new()
-            .max_connections(1)
-            .acquire_timeout(Duration::from_secs(30));
+        let pool = sqlx::pool::PoolOptions::<sqlx::Postgres>::new().max_connections(1).acquire_timeout(LIMIT);
         let pool = pool.connect_with(options()).await.unwrap();
         for round in 0..50 {
             let mut tx = Tx::begin(&pool).await.unwrap().fence(&format!("r{number}"), Token::new(1)).await.unwrap();
@@ -312,7 +308,7 @@ async fn what_was_committed_survives_a_power_cut<DB: Served>() {
     assert_eq!(row.get::<i64, _>(0), 2, "full");
 }
 
-/// Prints how much time the fence adds to a transaction. It checks no limit.
+/// Prints how much time the fence adds to a transaction. Only a benchmark run checks it.
 async fn the_cost_of_a_fence<DB: Served>() {
     let home = stock::<DB>().await;
     let pool = pool::<DB>(&home.url).await;
@@ -325,7 +321,8 @@ async fn the_cost_of_a_fence<DB: Served>() {
         tx.commit().await.unwrap();
     };
     let mut times = [Vec::new(), Vec::new()];
-    for _ in 0..300 {
+    let rounds = if has_time_limits() { 300 } else { 20 };
+    for _ in 0..rounds {
         for (fenced, times) in [false, true].into_iter().zip(&mut times) {
             let began = std::time::Instant::now();
             transaction(fenced).await;
@@ -337,5 +334,9 @@ async fn the_cost_of_a_fence<DB: Served>() {
         times[times.len() / 2]
     });
     println!("{}: a transaction takes {without:?}, with a fence {with:?}", DB::KIND);
-    assert!(with < without + Duration::from_millis(50));
+    let left = home.line().await.see("select cast(left_over as char(3)) from stock where id = 7").await;
+    assert_eq!(left, [(5 + 2 * rounds).to_string()]);
+    if has_time_limits() {
+        assert!(with < without + Duration::from_millis(50));
+    }
 }

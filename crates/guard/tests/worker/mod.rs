@@ -1,7 +1,7 @@
 //! A worker in its own process, which tests can freeze and kill.
 //!
-//! The test program starts itself again, and only runs its test `worker` there. This test reads its
-//! task from the environment. Without a task it does nothing.
+//! The test program starts itself again, with a task in the environment, and runs only the test
+//! that `crate::WORKER_ENTRY` names. That is an ordinary test, which calls [`divert`] first.
 
 use std::io::{BufRead as _, BufReader, Lines, Write as _};
 use std::process::{Child, ChildStdout, Command, Stdio};
@@ -18,8 +18,8 @@ pub(crate) struct Worker {
 impl Worker {
     pub(crate) fn start(task: &[&str]) -> Self {
         let mut process = Command::new(std::env::current_exe().unwrap())
-            .args(["worker", "--exact", "--nocapture"])
-            .env(TASK, task.join(" "))
+            .args([crate::WORKER_ENTRY, "--exact", "--nocapture", "--quiet"])
+            .env(TASK, task.join("\n"))
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
             .spawn()
@@ -28,9 +28,9 @@ impl Worker {
         Self { process, lines }
     }
 
-    /// Waits for the next line from the worker that has this word.
+    /// Waits for the next line from the worker that starts with this word.
     pub(crate) fn says(&mut self, word: &str) -> String {
-        let line = self.lines.by_ref().map(Result::unwrap).find(|line| line.contains(word));
+        let line = self.lines.by_ref().map(Result::unwrap).find(|line| line.starts_with(word));
         line.unwrap_or_else(|| panic!("the worker ended without `{word}`"))
     }
 
@@ -63,9 +63,12 @@ impl Drop for Worker {
     }
 }
 
-/// The task of this process, if it is a worker.
-pub(crate) fn task() -> Option<Vec<String>> {
-    Some(std::env::var(TASK).ok()?.split(' ').map(str::to_owned).collect())
+/// If this process is a worker, does its task and exits.
+pub(crate) fn divert(work: impl FnOnce(&[&str])) {
+    if let Ok(task) = std::env::var(TASK) {
+        work(&task.split('\n').collect::<Vec<_>>());
+        std::process::exit(0);
+    }
 }
 
 /// Waits for [`Worker::resume`].
