@@ -1,10 +1,9 @@
 #!/bin/sh
 # Two workers, one lock, and a freeze at the worst moment. Needs `tenure` on the PATH, or
-# TENURE=/path/to/tenure. Starts its own server on 127.0.0.1:$PORT, and removes it at the end.
+# TENURE=/path/to/tenure. Starts its own server on a free port, and removes it at the end.
 set -eu
 TENURE=${TENURE:-tenure}
-TENURE_ENDPOINTS=127.0.0.1:${PORT:-23790}
-export TENURE TENURE_ENDPOINTS
+export TENURE
 here=$(cd "$(dirname "$0")" && pwd)
 work=$(mktemp -d)
 server='' supervisor=''
@@ -25,17 +24,20 @@ wait_for() {
     tries=0
     until "$@" > /dev/null 2>&1; do
         tries=$((tries + 1))
-        [ "$tries" -lt 200 ] || { echo "gave up waiting for: $*" >&2; exit 1; }
+        [ "$tries" -lt 1200 ] || { echo "gave up waiting for: $*" >&2; cat "$work/log" >&2; exit 1; }
         sleep 0.05
     done
 }
 
-"$TENURE" serve --listen "$TENURE_ENDPOINTS" --data-dir "$work/data" --log-level warn &
+"$TENURE" serve --listen 127.0.0.1:0 --data-dir "$work/data" 2> "$work/log" &
 server=$!
+wait_for grep 'serving on .* at revision' "$work/log"
+TENURE_ENDPOINTS=$(sed -n 's/.*serving on \(.*\) at revision.*/\1/p' "$work/log")
+export TENURE_ENDPOINTS
 wait_for "$TENURE" put demo/ready yes
 
 say 'Worker A takes the lock and starts to work'
-GO="$work/go" "$TENURE" lock demo/report --ttl 2s -- "$here/job.sh" A &
+GO="$work/go" "$TENURE" lock demo/report --ttl 5s -- "$here/job.sh" A &
 supervisor=$!
 wait_for test -s "$work/go.pid"
 job=$(cat "$work/go.pid")
@@ -45,7 +47,7 @@ kill -s STOP "$supervisor"
 kill -s STOP -- "-$job"
 
 say 'Worker B waits for the lock, gets it when that of A has expired, and finishes'
-WORK=0 "$TENURE" lock demo/report --ttl 2s --wait 30s -- "$here/job.sh" B
+WORK=0 "$TENURE" lock demo/report --wait 1m -- "$here/job.sh" B
 
 say 'A wakes up. Its script runs for a moment before tenure does'
 touch "$work/go"

@@ -6,14 +6,20 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
+use std::thread::JoinHandle;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
 use serde_json::{Value, json};
 use tenure_client::{Client, ClientOptions, Code};
+use tokio::time::timeout;
 
-use crate::common::{Said, Server, TENURE, http, wait_for};
+use crate::common::{COMMAND_TIMEOUT, LIMIT, Said, Server, TENURE, http, isolated, run, wait_for};
+
+/// Passwords are hashed with low priority, which takes long on a busy machine.
+const CHEAP_HASHES: &str = "--bcrypt-cost=4";
+const HOUR: Duration = Duration::from_secs(3_600);
 
 /// A user of the commands, with their own contexts.
 struct Person<'a> {
@@ -28,6 +34,7 @@ impl<'a> Person<'a> {
 
     fn command(&self, program: &str) -> Command {
         let mut command = Command::new(program);
+        isolated(&mut command).env_remove("TENURE_CONTEXTS").envs([COMMAND_TIMEOUT]);
         command.env("XDG_CONFIG_HOME", self.home.path()).env("TENURE_ENDPOINTS", &self.server.address);
         command.current_dir(self.home.path());
         command
@@ -84,8 +91,14 @@ impl<'a> Person<'a> {
         self.ok(&["role", "add", "worker"]);
         self.ok(&["role", "grant", "worker", "all", "all"]);
         self.ok(&["user", "add", "worker", "--role", "worker", "--password-file", &file]);
-        let options = ClientOptions::default().user_with_file("worker", &file);
+        let options = ClientOptions::default().timeout(LIMIT).user_with_file("worker", &file);
         (Client::with_options([&self.server.address], options).unwrap(), file)
+    }
+
+    /// Returns when a session that begins now and is never renewed has expired.
+    fn outlast(&self, ttl: Duration) {
+        self.ok(&["call", "locks:acquire", &json!({ "name": "canary", "ttl_ms": ttl.as_millis() }).to_string()]);
+        self.ok(&["lock", "canary", "--", "true"]);
     }
 
     /// A file with a password.
@@ -97,10 +110,7 @@ impl<'a> Person<'a> {
 }
 
 fn run_command(command: &mut Command, input: &str) -> Said {
-    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // A command that refuses may not read its input.
-    let _ = process.stdin.take().unwrap().write_all(input.as_bytes());
-    let output = process.wait_with_output().unwrap();
+    let output = run(command, input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
     Said { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
 }
@@ -108,43 +118,49 @@ fn run_command(command: &mut Command, input: &str) -> Said {
 struct Terminal {
     process: Child,
     shown: Arc<Mutex<String>>,
+    reader: JoinHandle<()>,
 }
 
 impl Terminal {
     fn run(command: &mut Command) -> Self {
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`script` is installed");
         let shown = Arc::new(Mutex::new(String::new()));
         let (mut out, text) = (process.stdout.take().unwrap(), shown.clone());
-        std::thread::spawn(move || {
+        let reader = std::thread::spawn(move || {
             let mut bytes = [0; 1_024];
             while let Ok(count @ 1..) = out.read(&mut bytes) {
                 text.lock().unwrap().push_str(&String::from_utf8_lossy(&bytes[..count]));
             }
         });
-        Self { process, shown }
+        Self { process, shown, reader }
     }
 
     /// Waits for a question, and types a line.
     fn answer(&mut self, question: &str, line: &str) {
-        wait_for(question, Duration::from_secs(10), || self.shown.lock().unwrap().ends_with(question));
-        // Input that is typed before the echo is off is discarded.
-        std::thread::sleep(Duration::from_millis(50));
+        wait_for(question, || self.shown.lock().unwrap().ends_with(question));
         self.process.stdin.as_mut().unwrap().write_all(line.as_bytes()).unwrap();
         let is_read = || !self.shown.lock().unwrap().ends_with(question);
-        wait_for("the answer to be read", Duration::from_secs(10), is_read);
+        wait_for("the answer to be read", is_read);
     }
 
     fn end(mut self) -> (i32, String) {
+        wait_for("the end of the output", || self.reader.is_finished());
         let code = self.process.wait().unwrap().code().unwrap_or(-1);
-        // The reader has seen the end of the output by now, or does so at once.
-        std::thread::sleep(Duration::from_millis(50));
         (code, self.shown.lock().unwrap().clone())
     }
 }
 
+impl Drop for Terminal {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
+}
+
 #[test]
+#[ignore = "needs script"]
 fn a_person_enables_access_control_and_stays_in() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.refused(&["access", "enable"], 10, "hint: `tenure user add root`");
 
@@ -186,7 +202,7 @@ fn a_person_enables_access_control_and_stays_in() {
 
 #[test]
 fn rights_are_sentences_and_refusals_say_which_one_is_missing() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.rule();
     admin.ok(&["role", "add", "app"]);
@@ -225,7 +241,7 @@ fn rights_are_sentences_and_refusals_say_which_one_is_missing() {
 
 #[test]
 fn each_call_of_a_batch_needs_its_right() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let root = Person::new(&server);
     root.rule();
     root.ok(&["role", "add", "reader"]);
@@ -246,7 +262,7 @@ fn each_call_of_a_batch_needs_its_right() {
 
 #[test]
 fn secrets_on_the_command_line_are_refused() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
     for args in [
         &["--user", "root:hunter2", "get", "a"][..],
@@ -259,14 +275,21 @@ fn secrets_on_the_command_line_are_refused() {
         assert!(output.code == 64 && output.err.contains("--password-file FILE"), "{args:?}: {}", output.err);
         assert!(!output.err.contains("hunter2"), "{args:?}: {}", output.err);
     }
-    // There is neither a terminal nor a file.
+}
+
+/// `setsid` comes with `script` in util-linux.
+#[test]
+#[ignore = "needs script"]
+fn a_password_needs_a_terminal_or_a_file() {
+    let server = Server::start(&[]);
+    let person = Person::new(&server);
     let output = run_command(person.command("setsid").args(["-w", TENURE, "user", "add", "alice"]), "");
     assert!(output.code == 64 && output.err.contains("without a terminal"), "{}", output.err);
 }
 
 #[test]
 fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.rule();
     let other = Person::new(&server);
@@ -288,7 +311,7 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
 
 #[test]
 fn contexts_give_what_flags_leave_out() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
     let run = |args: &[&str]| run_command(person.command(TENURE).env_remove("TENURE_ENDPOINTS").args(args), "");
     assert_eq!(run(&["context", "put", "here", "--endpoints", &server.address]).code, 0);
@@ -323,7 +346,7 @@ fn contexts_give_what_flags_leave_out() {
 /// Another server could use it to act as this user.
 #[test]
 fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
-    let (server, other) = (Server::start(&[]), Server::start(&[]));
+    let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&other));
     admin.rule();
     stranger.rule();
@@ -360,7 +383,7 @@ fn a_login_is_sent_only_to_the_endpoints_of_its_context() {
 /// Otherwise the password would go to another cluster.
 #[test]
 fn a_proposed_login_is_at_the_same_cluster() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let (person, at) = (Person::new(&server), server.address.as_str());
     person.add_root();
     let proposes = |args: &[&str], code: i32, login: &str| {
@@ -380,12 +403,12 @@ fn a_proposed_login_is_at_the_same_cluster() {
 /// A command that `tenure lock` runs has the login in variables.
 #[test]
 fn a_password_file_is_for_its_user_and_its_cluster() {
-    let (server, other) = (Server::start(&[]), Server::start(&[]));
+    let (server, other) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&other));
     admin.rule();
     stranger.rule();
     // Both clusters have a root with this password, so the login would succeed if it were sent.
-    let (root, ann) = (admin.file("root", "very secret"), admin.file("ann", "quite secret"));
+    let root = admin.file("root", "very secret");
     admin.ok(&["context", "put", "other", "--endpoints", &other.address, "--user", "root"]);
     admin.ok(&["context", "put", "bare", "--endpoints", &other.address]);
     admin.ok(&["logout"]);
@@ -395,9 +418,17 @@ fn a_password_file_is_for_its_user_and_its_cluster() {
         admin.refused(&line, 77, "requires a login");
     }
     admin.ok(&[&login[..], &["lock", "a", "--", TENURE, "put", "a", "1"]].concat());
+}
 
-    // Another user is asked for a password, because the file belongs to ann.
-    admin.ok(&[&login[..], &["user", "add", "ann", "--password-file", &ann]].concat());
+#[test]
+#[ignore = "needs script"]
+fn the_password_file_of_a_context_is_not_used_for_another_user() {
+    let server = Server::start(&[CHEAP_HASHES]);
+    let admin = Person::new(&server);
+    admin.rule();
+    let ann = admin.file("ann", "quite secret");
+    admin.ok(&["user", "add", "ann", "--password-file", &ann]);
+    admin.ok(&["logout"]);
     admin.ok(&["context", "put", "default", "--user", "ann", "--password-file", &ann]);
     admin.ok(&["call", "access"]);
     for line in ["--user root put a 2", "login root"] {
@@ -411,7 +442,7 @@ fn a_password_file_is_for_its_user_and_its_cluster() {
 /// The etcd does not get the login either.
 #[test]
 fn a_copy_from_an_etcd_with_users_needs_a_user_of_the_etcd() {
-    let (server, etcd) = (Server::start(&[]), Server::start(&[]));
+    let (server, etcd) = (Server::start(&[CHEAP_HASHES]), Server::start(&[CHEAP_HASHES]));
     let (admin, stranger) = (Person::new(&server), Person::new(&etcd));
     admin.rule();
     stranger.rule();
@@ -424,7 +455,7 @@ fn a_copy_from_an_etcd_with_users_needs_a_user_of_the_etcd() {
 
 #[test]
 fn teams_share_a_cluster() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.rule();
     let limits = ["--max-memory", "1GiB", "--max-requests", "500", "--max-jobs", "9"];
@@ -450,7 +481,7 @@ fn teams_share_a_cluster() {
 /// The complete page would show a team the activity of others.
 #[test]
 fn a_team_sees_the_figures_of_its_namespaces_alone() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.rule();
     let file = admin.file("password", "very secret");
@@ -470,7 +501,7 @@ fn a_team_sees_the_figures_of_its_namespaces_alone() {
         http(&server.address, "GET", "/metrics", &format!("authorization: Basic {login}\r\n"), b"").unwrap()
     };
     // Metrics are up to a second old.
-    wait_for("the figures of team-b", Duration::from_secs(20), || page("prometheus").body.contains("team-b"));
+    wait_for("the figures of team-b", || page("prometheus").body.contains("team-b"));
     let (own, all) = (page("team-b").body, page("prometheus").body);
     assert!(own.contains("tenure_namespace_memory_bytes{namespace=\"team-b\"}") && !own.contains("team-a"), "{own}");
     assert!(own.lines().all(|line| line.contains("tenure_namespace_")), "{own}");
@@ -482,23 +513,24 @@ fn a_team_sees_the_figures_of_its_namespaces_alone() {
 /// The password changes while the lock is held, which ends the login.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lock_is_kept_over_a_new_login() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.rule();
     let (client, file) = admin.worker();
-    let session = client.session().ttl(Duration::from_secs(3)).await.unwrap();
+    let ttl = Duration::from_secs(9);
+    let session = client.session().ttl(ttl).await.unwrap();
     let guard = session.lock("l").await.unwrap();
     let mut watch = client.watch("k").await.unwrap();
 
     // The client reads the file only after the login has ended.
     fs::write(&file, "second").unwrap();
     admin.ok(&["user", "password", "worker", "--password-file", &file]);
-    tokio::time::sleep(Duration::from_secs(5)).await;
+    admin.outlast(ttl);
     guard.check().unwrap();
     client.put("k", "v").require_lock(&guard).await.unwrap();
-    assert_eq!(watch.next().await.unwrap().unwrap().record.key_str(), Some("k"));
+    assert_eq!(timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(), Some("k"));
 
-    let options = ClientOptions::default().user("worker", "first");
+    let options = ClientOptions::default().timeout(LIMIT).user("worker", "first");
     let late = Client::with_options([&server.address], options).unwrap();
     assert_eq!(late.get("k").await.unwrap_err().code(), Some(Code::Unauthenticated));
 }
@@ -506,32 +538,33 @@ async fn a_lock_is_kept_over_a_new_login() {
 /// The login is replaced while a call waits, and then a new password ends both.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_password_does_not_end_a_long_wait() {
-    let server = Server::start(&["--auth-token-ttl", "2s"]);
+    let server = Server::start(&["--auth-token-ttl", "8s", CHEAP_HASHES]);
     let admin = Person::new(&server);
     admin.rule();
     let (client, file) = admin.worker();
-    let [holder, waiter] = [client.session().await.unwrap(), client.session().await.unwrap()];
+    let [holder, waiter] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let guard = holder.lock("l").await.unwrap();
-    let waiting = tokio::spawn(async move { waiter.lock("l").wait(Duration::from_secs(60)).await.map(drop) });
+    let waiting = tokio::spawn(async move { waiter.lock("l").wait(LIMIT).await.map(drop) });
     let mut watch = client.watch("watched").await.unwrap();
+    wait_for("the waiter", || admin.ok(&["call", "locks"]).contains(r#""waiter_count": "1""#));
 
-    // Any call replaces a login that is past half of its lifetime.
-    for _ in 0..4 {
-        tokio::time::sleep(Duration::from_secs(1)).await;
+    // Any call replaces a login that is past half of its lifetime. The first login expires.
+    for _ in 0..2 {
+        admin.outlast(Duration::from_secs(4));
         client.put("k", "v").await.unwrap();
     }
     fs::write(&file, "second").unwrap();
     admin.ok(&["user", "password", "worker", "--password-file", &file]);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // The event shows that the client has noticed the end of its login.
+    client.put("watched", "v").await.unwrap();
+    assert_eq!(timeout(LIMIT, watch.next()).await.unwrap().unwrap().unwrap().record.key_str(), Some("watched"));
     guard.release().await.unwrap();
     waiting.await.unwrap().unwrap();
-    client.put("watched", "v").await.unwrap();
-    assert_eq!(watch.next().await.unwrap().unwrap().record.key_str(), Some("watched"));
 }
 
 #[test]
 fn variables_of_kubernetes_stop_nothing() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
     let links = [
         ("TENURE_PORT", "tcp://10.9.8.7:2379"),
@@ -545,22 +578,15 @@ fn variables_of_kubernetes_stop_nothing() {
     assert_eq!(output.err.matches("TENURE_SERVICE_HOST").count(), 1, "{}", output.err);
     assert!(output.err.contains("ignored TENURE_COMMAND_TIMEOUT"), "{}", output.err);
 
-    let address = crate::common::free_address();
-    let log = fs::File::create(person.home.path().join("log")).unwrap();
-    let mut member = person.command(TENURE);
-    let mut member = member.envs(links).args(["serve", "--listen", &address]).stderr(log).spawn().unwrap();
-    wait_for("the member", Duration::from_secs(20), || {
-        crate::common::http(&address, "GET", "/readyz", "", b"").is_ok_and(|answer| answer.status == 200)
-    });
-    member.kill().unwrap();
-    member.wait().unwrap();
-    let log = fs::read_to_string(person.home.path().join("log")).unwrap();
+    let folder = tempfile::tempdir().unwrap();
+    let data = folder.path().join("data");
+    let log = Server::start_by(person.command(TENURE).envs(links), folder, data, &[]).log();
     assert!(log.contains(names) && !log.contains("10.9"), "{log}");
 }
 
 #[test]
 fn an_empty_variable_counts_as_not_set() {
-    let server = Server::start(&[]);
+    let server = Server::start(&[CHEAP_HASHES]);
     let person = Person::new(&server);
     let names = ["COMMAND_TIMEOUT", "CACERT", "CERT", "CERT_KEY", "INSECURE_TRANSPORT", "NAMESPACE", "USER", "GROUP"];
     let empty = names.map(|name| (format!("TENURE_{name}"), ""));

@@ -2,7 +2,6 @@
 //! are tested in the server's crate.
 
 use std::fs;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
@@ -21,12 +20,10 @@ fn a_signal_makes_the_file_anew_and_ends_nothing() {
     let (log, old) = (folder.path().join("audit.log"), folder.path().join("old"));
     let mut server = Server::start(&["--audit-log", log.to_str().unwrap()]);
     ok(&server.address, &["put", "a", "hidden"]);
-    wait_for("the first line", Duration::from_secs(5), || {
-        fs::read_to_string(&log).is_ok_and(|text| keys(&text) == ["a"])
-    });
+    wait_for("the first line", || fs::read_to_string(&log).is_ok_and(|text| keys(&text) == ["a"]));
     fs::rename(&log, &old).unwrap();
     kill_process(Pid::from_raw(server.id() as i32).unwrap(), Signal::HUP).unwrap();
-    wait_for("the new file", Duration::from_secs(5), || log.exists());
+    wait_for("the new file", || log.exists());
     ok(&server.address, &["put", "b", "hidden"]);
     // Stopping the server writes the last lines.
     server.stop();

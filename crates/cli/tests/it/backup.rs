@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::{Duration, SystemTime};
 
-use crate::common::{Said, Server, ok, refused, tenure, wait_for};
+use crate::common::{COMMAND_TIMEOUT, STABLE_LEADER, Said, Server, isolated, ok, refused, tenure, wait_for};
 use serde_json::Value;
 
 fn save(server: &Server, file: &Path) -> Value {
@@ -121,16 +121,19 @@ fn a_backup_under_way_is_one_revision() {
             );
             assert_eq!(answer.as_ref().unwrap().status, 200, "{answer:?}");
         }
-        i
     });
-    wait_for("writes", Duration::from_secs(10), || tenure(&server.address, &["get", "y"]).code == 0);
+    wait_for("writes", || tenure(&server.address, &["get", "y"]).code == 0);
     let file = server.folder.path().join("backup");
     let first = number(&save(&server, &file), "revision");
-    let before: u32 = ok(&server.address, &["get", "x"]).trim().parse().unwrap();
+    let x = || ok(&server.address, &["get", "x"]).trim().parse::<u32>().unwrap();
+    let at_first = x();
+    wait_for("a write after the first backup", || x() > at_first);
+    let before = x();
     let output = save(&server, &file);
     assert!(number(&output, "revision") > first, "each backup is a fresh one");
+    wait_for("the writes to continue", || x() > before);
     stop.send(()).unwrap();
-    assert!(writer.join().unwrap() > before);
+    writer.join().unwrap();
     let new = restored(&file, &["--clone"]);
     let (x, y) = (ok(&new.address, &["get", "x"]), ok(&new.address, &["get", "y"]));
     assert_eq!(x, y);
@@ -172,7 +175,7 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
     let run = |script: &str| {
         let mut shell = Command::new("sh");
         shell.args(["-ec", script]).env("TENURE_ENDPOINTS", &server.address).env("T", crate::common::TENURE);
-        let output = shell.current_dir(folder).output().unwrap();
+        let output = crate::common::run(isolated(shell.envs([COMMAND_TIMEOUT]).current_dir(folder)), "");
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
@@ -190,9 +193,10 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
     let restore = |more: &[&str]| {
         let args = ["restore", "-", "--data-dir", data.to_str().unwrap(), "--name", "r", "--replace"];
         let mut command = Command::new(crate::common::TENURE);
-        command.args(args).args(more).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
+        isolated(&mut command).args(args).args(more).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::piped());
         let mut process = command.spawn().unwrap();
-        process.stdin.take().unwrap().write_all(&piped).unwrap();
+        // A command that refuses may not read its input.
+        let _ = process.stdin.take().unwrap().write_all(&piped);
         let output = process.wait_with_output().unwrap();
         (output.status.code(), String::from_utf8(output.stderr).unwrap())
     };
@@ -287,14 +291,14 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     let data = folder.path().join("data");
     assert_eq!(restore(&file, &data, &["--replace"]).code, 0);
     let peer = crate::common::free_address();
-    let mut first = Server::start_in(folder, data, &["--name", "r", "--peer-listen", &peer]);
+    let mut first = Server::start_in(folder, data, &["--name", "r", "--peer-listen", &peer, STABLE_LEADER]);
     let peer = crate::common::free_address();
     let output = ok(&first.address, &["member", "add", "s", "--peer", &peer, "-o", "json"]);
     let join = serde_json::from_str::<Value>(&output).unwrap()["join_token"].as_str().unwrap().to_owned();
-    let second = Server::start(&["--name", "s", "--peer-listen", &peer, "--join", &join]);
-    wait_for("a second voter", Duration::from_secs(20), || {
+    let second = Server::start(&["--name", "s", "--peer-listen", &peer, "--join", &join, STABLE_LEADER]);
+    wait_for("a second voter", || {
         // The other is the leader.
-        ok(&first.address, &["member", "list"]).contains(" voter ")
+        ok(&second.address, &["member", "list"]).contains(" voter ")
     });
     ok(&second.address, &["put", "b", "2"]);
     let newest = acquire(&second, "l", &session);
@@ -307,9 +311,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     assert_eq!(whole["members"].as_array().unwrap().len(), 2, "{whole}");
     first.kill();
     let file = saved.to_str().unwrap();
-    wait_for("the loss to be noticed", Duration::from_secs(20), || {
-        tenure(&second.address, &["snapshot", "save", file]).code == 69
-    });
+    wait_for("the loss to be noticed", || tenure(&second.address, &["snapshot", "save", file]).code == 69);
     ok(&second.address, &["snapshot", "save", file, "--stale"]);
     let third = restored(&saved, &["--replace"]);
     assert_eq!(ok(&third.address, &["get", "b"]), "2");

@@ -12,13 +12,13 @@
 
 use crate::caller::{Caller, piped};
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, TENURE, ended, free_address, http, refused, wait_for};
+use crate::common::{LIMIT, Server, TENURE, assert_fast, ended, http, refused, wait_for};
 use base64::Engine as _;
 use bytes::Bytes;
 use tenure_wire::etcd::etcdserverpb as etcd;
@@ -144,12 +144,11 @@ async fn keys_leases_and_sessions_out_of_range() {
     let mut lease = Caller::new(channel(&server).await);
     let grant = |ttl, id| etcd::LeaseGrantRequest { ttl, id };
     assert_eq!(lease.call(grant(9_000_000_001, 0)).await.unwrap_err().code(), Code::OutOfRange);
-    assert_eq!(lease.call(grant(10, -5)).await.unwrap().into_inner().id, -5, "etcd accepts any number except zero");
+    assert_eq!(lease.call(grant(600, -5)).await.unwrap().into_inner().id, -5, "etcd accepts any number except zero");
     assert!(lease.call(etcd::LeaseRevokeRequest { id: -5 }).await.is_ok());
     assert_eq!(lease.call(etcd::LeaseRevokeRequest { id: -5 }).await.unwrap_err().code(), Code::NotFound);
     // As in etcd, a TTL that is too small or negative is raised to the minimum.
     assert_eq!(lease.call(grant(-5, 77)).await.unwrap().into_inner().ttl, 2);
-    lease.call(etcd::LeaseRevokeRequest { id: 77 }).await.unwrap();
     assert_eq!(state(&mut kv).await, before);
 
     for (path, body) in [
@@ -284,16 +283,15 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
     let (response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
     // A server that refuses after the head may not read the body.
     let _ = send.send_data(Bytes::copy_from_slice(body), true);
-    let limit = Duration::from_secs(5);
-    let response = tokio::time::timeout(limit, response).await.expect("an answer in time");
+    let response = tokio::time::timeout(LIMIT, response).await.expect("an answer in time");
     let answer = match response {
         Err(error) => GrpcAnswer { http_status: 0, grpc_status: Some(13), message: error.to_string() },
         Ok(response) => {
             let http_status = response.status().as_u16();
             let mut fields = response.headers().clone();
             let mut body = response.into_body();
-            while let Ok(Some(Ok(_))) = tokio::time::timeout(limit, body.data()).await {}
-            if let Ok(Ok(Some(trailers))) = tokio::time::timeout(limit, body.trailers()).await {
+            while let Ok(Some(Ok(_))) = tokio::time::timeout(LIMIT, body.data()).await {}
+            if let Ok(Ok(Some(trailers))) = tokio::time::timeout(LIMIT, body.trailers()).await {
                 fields.extend(trailers);
             }
             let text = |name: &str| fields.get(name).and_then(|value| value.to_str().ok()).map(str::to_owned);
@@ -308,50 +306,42 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
 // ---- Connections ----
 
 /// How long the server keeps a connection open when nothing follows these bytes.
-fn closed_after(address: &str, sent: &[u8], limit: Duration) -> Option<Duration> {
+fn closed_after(address: &str, what: &str, sent: &[u8]) -> Duration {
     let mut stream = TcpStream::connect(address).unwrap();
     stream.write_all(sent).unwrap();
-    stream.set_read_timeout(Some(limit)).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     let began = Instant::now();
-    let mut buffer = [0; 4096];
-    loop {
-        match stream.read(&mut buffer) {
-            Ok(0) => return Some(began.elapsed()),
-            Ok(_) if began.elapsed() < limit => {}
-            Err(error) if error.kind() == std::io::ErrorKind::ConnectionReset => return Some(began.elapsed()),
-            _ => return None,
-        }
+    if let Err(error) = stream.read_to_end(&mut Vec::new()) {
+        assert_eq!(error.kind(), std::io::ErrorKind::ConnectionReset, "still open after {what}");
     }
+    began.elapsed()
 }
 
+/// This waits for the server's fixed timeouts: ten seconds for a head, and thirty for a body.
 #[test]
 fn stalled_connections_are_closed_and_delay_no_one() {
     let server = Server::start(&[]);
     let files = server.open_files();
     let silent: Vec<TcpStream> = (0..300).map(|_| TcpStream::connect(&server.address).unwrap()).collect();
-    let limit = Duration::from_secs(14);
     let address = &server.address;
     std::thread::scope(|scope| {
-        let cases: [(&str, &[u8]); 4] = [
-            ("silence", b""),
-            ("half of a preface", b"PRI * HT"),
-            ("half of a head", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-"),
-            ("nonsense", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03"),
+        let cases: [(&str, &[u8], u64); 5] = [
+            ("silence", b"", 14),
+            ("half of a preface", b"PRI * HT", 14),
+            ("half of a head", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-", 14),
+            ("half of a body", b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{\"key\":", 35),
+            ("nonsense", b"\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", 14),
         ];
-        let waiting: Vec<_> = cases
-            .into_iter()
-            .map(|(what, sent)| (what, scope.spawn(move || closed_after(address, sent, limit))))
-            .collect();
+        for (what, sent, seconds) in cases {
+            scope.spawn(move || assert_fast(what, closed_after(address, what, sent), Duration::from_secs(seconds)));
+        }
         let began = Instant::now();
         for i in 0..20 {
             assert_eq!(server.post("/v1/kv:put", format!(r#"{{"key":"k{i}","value":"v"}}"#)).status, 200);
         }
-        assert!(began.elapsed() < Duration::from_secs(5), "others are served meanwhile");
-        let closed: Vec<_> = waiting.into_iter().map(|(what, waiting)| (what, waiting.join().unwrap())).collect();
-        let open: Vec<_> = closed.iter().filter(|(_, after)| after.is_none()).map(|(what, _)| what).collect();
-        assert!(open.is_empty(), "still open: {open:?}");
+        assert_fast("serving others", began.elapsed(), Duration::from_secs(5));
     });
-    wait_for("the silent connections to be closed", limit, || server.open_files() <= files + 2);
+    wait_for("the silent connections to be closed", || server.open_files() <= files + 2);
     drop(silent);
 }
 
@@ -380,6 +370,7 @@ fn pages_whose_name_was_made_to_mean_this_member_are_refused() {
     let server = Server::start(&["--allowed-hosts", "proxy.example.com,.corp.example"]);
     let ask = |verb: &str, path: &str, host: &str, body: &str| {
         let mut stream = TcpStream::connect(&server.address).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
         let length = body.len();
         write!(
             stream,
@@ -409,14 +400,6 @@ fn pages_whose_name_was_made_to_mean_this_member_are_refused() {
     ] {
         assert_eq!(ask("POST", "/v1/kv:put", host, put).0, 200, "{host}");
     }
-}
-
-#[test]
-fn half_of_a_body_is_given_up() {
-    let server = Server::start(&[]);
-    let sent = b"POST /v1/kv:put HTTP/1.1\r\nhost: x\r\ncontent-length: 100\r\n\r\n{\"key\":";
-    let closed = closed_after(&server.address, sent, Duration::from_secs(35));
-    assert!(closed.is_some(), "a client that never sends the rest keeps its connection forever");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -457,7 +440,7 @@ async fn a_watcher_that_does_not_read_costs_little_and_catches_up() {
     let history = EVENTS as u64 * VALUE as u64;
     let grown = server.resident_bytes().saturating_sub(before);
     assert!(grown < history + (64 << 20), "{} MiB for {} MiB of history", grown >> 20, history >> 20);
-    assert!(slowest < Duration::from_secs(3), "the others waited {slowest:?}");
+    assert_fast("the slowest event of another watcher", slowest, Duration::from_secs(3));
 
     let mut seen = Vec::new();
     while (seen.len() as i64) < EVENTS {
@@ -482,7 +465,7 @@ async fn watch(server: &Server, key: &[u8]) -> Watching {
 /// Values and revisions of the next events.
 async fn next_events(stream: &mut Watching) -> Vec<(Vec<u8>, i64)> {
     loop {
-        let message = tokio::time::timeout(Duration::from_secs(10), stream.message()).await.expect("events in time");
+        let message = tokio::time::timeout(LIMIT, stream.message()).await.expect("events in time");
         let response = message.unwrap().expect("the stream is still open");
         assert!(!response.canceled, "{}", response.cancel_reason);
         let kvs = response.events.into_iter().filter_map(|event| event.kv);
@@ -573,9 +556,13 @@ fn folders_that_cannot_be_used_are_refused() {
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("notes.txt"), "mine").unwrap();
     check_refused(&foreign, &[], &["notes.txt", "empty folder"]);
+}
 
-    let Some(mount) = Tmpfs::mount(&folder.path().join("readonly"), "size=1m,ro") else { return };
-    let (code, text) = refused(&mount.0, &[]);
+#[test]
+#[ignore = "needs user namespaces"]
+fn a_read_only_file_system_is_refused() {
+    let mount = Tmpfs::mount("size=1m,ro");
+    let (code, text) = refused(&mount.path, &[]);
     assert!(code == 1 && text.contains("Read-only file system"), "{code} {text}");
 }
 
@@ -670,7 +657,7 @@ fn with_two_snapshots() -> (Server, String) {
     let mut server = Server::start(&SNAPSHOT_FLAGS);
     let first = segments(&server.data).remove(0);
     let value = "x".repeat(SNAPSHOT_VALUE);
-    let until = Instant::now() + Duration::from_secs(10);
+    let until = Instant::now() + LIMIT;
     let mut newest = String::new();
     for put in 0.. {
         if files(&server.data, "snapshot-0").len() >= 2 && !first.exists() {
@@ -712,35 +699,44 @@ fn without_a_whole_snapshot_the_damaged_one_is_named() {
 
 // ---- Full disks ----
 
-/// A small file system for a test. If it cannot be mounted, the reason is printed.
-struct Tmpfs(PathBuf);
+/// A small file system. A process mounts it in its own namespace, which needs no root, and other
+/// processes reach it as the working directory of that process.
+struct Tmpfs {
+    path: PathBuf,
+    holder: Child,
+    _mount_point: tempfile::TempDir,
+}
 
 impl Tmpfs {
-    fn mount(at: &Path, options: &str) -> Option<Self> {
-        fs::create_dir_all(at).unwrap();
-        let mut command = Command::new("mount");
-        let (code, text) = ended(command.args(["-t", "tmpfs", "-o", options, "tmpfs"]).arg(at));
-        if code == 0 {
-            return Some(Self(at.to_owned()));
-        }
-        println!("skipped: a file system cannot be mounted here: {}", text.trim());
-        None
+    fn mount(options: &str) -> Self {
+        let mount_point = tempfile::tempdir().unwrap();
+        let script = r#"mount -t tmpfs -o "$0" tmpfs "$1" && cd "$1" && echo mounted && read -r line"#;
+        let mut command = Command::new("unshare");
+        command.args(["--user", "--map-root-user", "--mount", "sh", "-c", script, options]).arg(mount_point.path());
+        let mut holder = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("`unshare` is installed");
+        let mut line = String::new();
+        BufReader::new(holder.stdout.take().unwrap()).read_line(&mut line).unwrap();
+        let mount = Self { path: format!("/proc/{}/cwd", holder.id()).into(), holder, _mount_point: mount_point };
+        assert_eq!(line, "mounted\n", "this test needs user namespaces to mount a tmpfs");
+        mount
     }
 }
 
 impl Drop for Tmpfs {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.0).status();
+        let _ = self.holder.kill();
+        let _ = self.holder.wait();
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "needs user namespaces"]
 async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(mount) = Tmpfs::mount(&folder.path().join("disk"), "size=160m") else { return };
-    let filler = mount.0.join("filler");
+    let mount = Tmpfs::mount("size=160m");
+    let filler = mount.path.join("filler");
     fs::write(&filler, vec![1; 48 << 20]).unwrap();
-    let mut server = Server::start_in(folder, mount.0.join("data"), &[]);
+    let mut server = Server::start_in(folder, mount.path.join("data"), &[]);
     let kv = etcd_kv(&server).await;
 
     // Several clients write until they are refused.
@@ -778,7 +774,7 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
     assert_eq!(server.post("/v3/kv/put", r#"{"key":"aw==","value":"dg=="}"#).status, 429);
 
     fs::remove_file(&filler).unwrap();
-    wait_for("the member to take writes again", Duration::from_secs(10), || {
+    wait_for("the member to take writes again", || {
         server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status == 200
     });
     let after = state(&mut kv).await;
@@ -786,15 +782,15 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
     server.start_again(&[]);
     let mut kv = etcd_kv(&server).await;
     assert_eq!(state(&mut kv).await, after, "accepted writes survive a crash");
-    drop(server);
 }
 
 /// Another program fills the rest of the disk.
 #[test]
+#[ignore = "needs user namespaces"]
 fn a_member_starts_reads_and_deletes_on_a_full_disk() {
     let folder = tempfile::tempdir().unwrap();
-    let Some(mount) = Tmpfs::mount(&folder.path().join("disk"), "size=128m") else { return };
-    let mut server = Server::start_in(folder, mount.0.join("data"), &["--disk-reserve", "8MiB"]);
+    let mount = Tmpfs::mount("size=128m");
+    let mut server = Server::start_in(folder, mount.path.join("data"), &["--disk-reserve", "8MiB"]);
     let put = |server: &Server, key: &str, size: usize| {
         let value = "v".repeat(size);
         server.post("/v1/kv:put", format!(r#"{{"key":"{key}","value":"{value}"}}"#)).status
@@ -802,7 +798,7 @@ fn a_member_starts_reads_and_deletes_on_a_full_disk() {
     for n in 0..20 {
         assert_eq!(put(&server, &format!("k{n}"), 100_000), 200);
     }
-    let filler = mount.0.join("filler");
+    let filler = mount.path.join("filler");
     let fill = || {
         let mut file = fs::File::options().create(true).append(true).open(&filler).unwrap();
         while file.write(&[1; 4096]).is_ok() {}
@@ -816,20 +812,18 @@ fn a_member_starts_reads_and_deletes_on_a_full_disk() {
         assert_eq!(deleted.status, 200, "start {n}: {}\n{}", deleted.body, server.log());
     }
     fs::remove_file(&filler).unwrap();
-    wait_for("the member to take writes again", Duration::from_secs(10), || put(&server, "new", 1) == 200);
+    wait_for("the member to take writes again", || put(&server, "new", 1) == 200);
     assert_eq!((server.get("/v1/kv/k0").status, server.get("/v1/kv/k9").status), (404, 200));
-    server.kill();
-    // Unmount it before its folder is removed.
-    drop(mount);
 }
 
 #[test]
 fn a_member_whose_folder_was_removed_stops() {
     let mut server = Server::start(&[]);
     assert_eq!(server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status, 200);
-    fs::remove_dir_all(&server.data).unwrap();
+    // This fails if the member creates a file at the same moment.
+    wait_for("the removal", || fs::remove_dir_all(&server.data).is_ok());
     let put = || http(&server.address, "POST", "/v1/kv:put", "", br#"{"key":"k","value":"v"}"#);
-    wait_for("writes to end", Duration::from_secs(20), || put().is_err());
+    wait_for("writes to end", || put().is_err());
     let (code, log) = server.await_end();
     assert!(code == 1 && log.contains("was removed or replaced"), "{code} {log}");
 }
@@ -900,7 +894,7 @@ fn flags_go_before_environment_before_file() {
     let refusal = |flag: Option<&str>, environment: Option<&str>, in_file: &str| {
         fs::write(&file, in_file).unwrap();
         let mut command = Command::new(TENURE);
-        command.args(["serve", "--listen", &free_address(), "--data-dir"]).arg(folder.path().join("data"));
+        command.args(["serve", "--listen", "127.0.0.1:0", "--data-dir"]).arg(folder.path().join("data"));
         command.arg("--config").arg(&file).args(flag);
         if let Some(value) = environment {
             command.env("TENURE_HEARTBEAT", value);

@@ -101,12 +101,15 @@ fn the_changes_of_a_batch_share_a_sync() {
     let syncs = || metric(&server.address, "etcd_disk_wal_fsync_duration_seconds_count");
     // A lone caller runs the core itself, which could give each of its changes a turn.
     (0..20).for_each(|_| drop(batch(&server, json!([put("a")]))));
-    let before = syncs();
-    for _ in 0..10 {
+    let needed = (0..11).map(|_| {
+        let before = syncs();
         assert_eq!(statuses(&batch(&server, vec![put("a"); 20].into())), [200; 20]);
-    }
-    let needed = syncs() - before;
-    assert!(needed < 40.0, "{needed} syncs");
+        (syncs() - before) as u32
+    });
+    // A batch whose thread is descheduled halfway needs more, so only the median counts.
+    let mut needed: Vec<_> = needed.collect();
+    needed.sort_unstable();
+    assert!((1..4).contains(&needed[needed.len() / 2]), "{needed:?}");
 }
 
 #[test]

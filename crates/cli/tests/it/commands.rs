@@ -5,7 +5,7 @@ use std::io::Write as _;
 use std::os::unix::ffi::OsStrExt as _;
 use std::process::{Command, Stdio};
 
-use crate::common::{Server, TENURE, json, ok, tenure, tenure_fed};
+use crate::common::{Server, TENURE, isolated, json, ok, tenure, tenure_fed, wait_for};
 use serde_json::Value;
 
 /// This happens in a script whose variable is not set.
@@ -46,7 +46,9 @@ fn keys_and_values_are_bytes() {
     let server = Server::start(&[]);
     let run = |words: &[&[u8]], input: &[u8]| {
         let mut command = Command::new(TENURE);
-        command.args(words.iter().map(|word| OsStr::from_bytes(word))).env("TENURE_ENDPOINTS", &server.address);
+        isolated(&mut command)
+            .args(words.iter().map(|word| OsStr::from_bytes(word)))
+            .env("TENURE_ENDPOINTS", &server.address);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         process.stdin.take().unwrap().write_all(input).unwrap();
         let output = process.wait_with_output().unwrap();
@@ -144,15 +146,15 @@ fn a_watch_tells_the_past_and_goes_on_over_a_restart() {
     let service = r#"{"service":"web","instance":"i","address":"10.0.0.1","check":{"ttl_ms":3600000}}"#;
     assert_eq!(server.post("/v1/services:register", service).status, 200);
     let services = server.folder.path().join("services");
-    let mut watch_services = Command::new(TENURE)
+    let mut watch_services = isolated(&mut Command::new(TENURE))
         .args(["service", "watch", "web", "--all", "-o", "jsonl"])
         .env("TENURE_ENDPOINTS", &server.address)
         .stdout(std::fs::File::create(&services).unwrap())
         .spawn()
         .unwrap();
     let service_events = || std::fs::read_to_string(&services).unwrap().lines().count();
-    crate::common::wait_for("the service", std::time::Duration::from_secs(20), || service_events() == 1);
-    let mut watch = Command::new(TENURE)
+    wait_for("the service", || service_events() == 1);
+    let mut watch = isolated(&mut Command::new(TENURE))
         .args(["watch", "w/", "--prefix", "--revision", "2", "--limit", "3", "--prev"])
         .env("TENURE_ENDPOINTS", &server.address)
         .stdout(Stdio::piped())
@@ -163,15 +165,11 @@ fn a_watch_tells_the_past_and_goes_on_over_a_restart() {
     server.start_again(&[]);
     tenure(&server.address, &["del", "w/1"]);
     let output = {
-        crate::common::wait_for("the watch to see three changes", std::time::Duration::from_secs(20), || {
-            watch.try_wait().unwrap().is_some()
-        });
+        wait_for("the watch to see three changes", || watch.try_wait().unwrap().is_some());
         watch.wait_with_output().unwrap()
     };
     assert_eq!(server.post("/v1/services:drain", r#"{"service":"web","instance":"i"}"#).status, 200);
-    crate::common::wait_for("the drained service", std::time::Duration::from_secs(20), || {
-        std::fs::read_to_string(&services).unwrap().contains("DRAINING")
-    });
+    wait_for("the drained service", || std::fs::read_to_string(&services).unwrap().contains("DRAINING"));
     watch_services.kill().unwrap();
     watch_services.wait().unwrap();
     assert_eq!(service_events(), 2, "the restart did not change the service");
@@ -184,7 +182,7 @@ fn status_and_sessions_for_programs() {
     let server = Server::start(&["--name", "alpha"]);
     let status = &json(&server.address, &["status"])[0];
     assert_eq!((status["name"].as_str(), &status["leader"]), (Some("alpha"), &status["member_id"]));
-    let session = server.post("/v1/sessions:create", r#"{"ttl_ms":30000,"name":"me"}"#);
+    let session = server.post("/v1/sessions:create", r#"{"ttl_ms":600000,"name":"me"}"#);
     let session: Value = serde_json::from_str(&session.body).unwrap();
     let id = session["id"].as_str().unwrap().to_owned();
     let listed = json(&server.address, &["session", "list"])["sessions"].clone();
@@ -210,8 +208,10 @@ fn settings_come_from_flag_then_environment_then_file() {
 
 /// A pipe without a reader.
 fn closed_pipe() -> Stdio {
-    let (reader, writer) = std::io::pipe().unwrap();
+    let (reader, mut writer) = std::io::pipe().unwrap();
     drop(reader);
+    // A process that another test is starting may still have a copy of the reader.
+    wait_for("the pipe to break", || writer.write(b"x").is_err());
     writer.into()
 }
 
@@ -220,7 +220,7 @@ fn a_reader_that_has_gone_ends_what_prints_and_nothing_else() {
     let server = Server::start(&[]);
     let unread = |args: &[&str]| {
         let mut command = Command::new(TENURE);
-        command.args(args).env("TENURE_ENDPOINTS", &server.address).stdin(Stdio::null());
+        isolated(&mut command).args(args).env("TENURE_ENDPOINTS", &server.address).stdin(Stdio::null());
         command.stdout(closed_pipe()).stderr(closed_pipe()).status().unwrap().code()
     };
     tenure(&server.address, &["put", "a", "1"]);
@@ -234,11 +234,11 @@ fn a_reader_that_has_gone_ends_what_prints_and_nothing_else() {
     // The job was done, so it must be acknowledged.
     tenure(&server.address, &["queue", "put", "q", "x"]);
     let mut worker = Command::new(TENURE);
-    worker.args(["queue", "work", "q", "--", "sh", "-c", "echo loud >&2"]).env("TENURE_ENDPOINTS", &server.address);
+    isolated(&mut worker)
+        .args(["queue", "work", "q", "--", "sh", "-c", "echo loud >&2"])
+        .env("TENURE_ENDPOINTS", &server.address);
     let mut worker = worker.stdin(Stdio::null()).stdout(closed_pipe()).stderr(closed_pipe()).spawn().unwrap();
-    crate::common::wait_for("the job to be done", std::time::Duration::from_secs(20), || {
-        json(&server.address, &["queue", "list", "q"])["queues"][0]["done"] == "1"
-    });
+    wait_for("the job to be done", || json(&server.address, &["queue", "list", "q"])["queues"][0]["done"] == "1");
     assert_eq!(worker.try_wait().unwrap(), None, "the worker continues");
     worker.kill().unwrap();
     worker.wait().unwrap();

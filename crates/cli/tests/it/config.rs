@@ -1,11 +1,12 @@
 //! Configuration on the command line, over HTTP and with the Rust client, against a real server.
 
-use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{Server, TENURE, json, ok, tenure, tenure_fed, wait_for};
+use crate::common::{LIMIT, Server, json, ok, tenure, tenure_fed, wait_for};
+use crate::rust_client::connect;
+use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
-use tenure_client::{Client, Error, v1};
+use tenure_client::{Error, v1};
 
 const SCHEMA: &str =
     r#"{"type": "object", "required": ["rate"], "properties": {"rate": {"type": "integer", "maximum": 100}}}"#;
@@ -85,11 +86,18 @@ fn a_candidate_goes_to_its_share_of_the_instances_and_then_to_all_or_none() {
     let staged = json(at, &["config", "put", "f", "new", "--candidate", "20", "--label", "region=eu"]);
     assert_eq!((&staged["current_version"], &staged["candidate_version"]), (&"1".into(), &"2".into()));
     let given = |instance: &str, label: &str| ok(at, &["config", "get", "f", "--instance", instance, "--label", label]);
-    let names: Vec<_> = (0..30).map(|n| format!("web-{n}")).collect();
-    let who = |label| names.iter().filter(|name| given(name, label) == "new").count();
-    let few = who("region=eu");
+    // Over HTTP, because a process for each instance would be slow.
+    let gets_new = |number: &u32, label: &str| {
+        let response = server.get(&format!("/v1/configs/f?instance=web-{number}&labels={label}"));
+        serde_json::from_str::<Value>(&response.body).unwrap()["version"]["content"].as_str().unwrap() == "new"
+    };
+    let who = |label| (0..30).filter(|number| gets_new(number, label)).collect::<Vec<_>>();
+    let chosen = who("region=eu");
+    let few = chosen.len();
     assert!(few > 0 && few < 20, "{few} of 30 at 20 %");
-    assert_eq!(who("region=us"), 0);
+    assert!(who("region=us").is_empty());
+    let first = format!("web-{}", chosen[0]);
+    assert_eq!([given(&first, "region=eu"), given(&first, "region=us")], ["new", "old"]);
     assert_eq!(ok(at, &["config", "get", "f"]), "old");
     assert_eq!(tenure(at, &["config", "put", "f", "third"]).code, 10, "while there is a candidate");
     assert_eq!(call(at, "stage", &json!({ "key": "f", "version": 2, "rollout": { "share": 10_000 } })), 0);
@@ -108,42 +116,34 @@ fn a_watch_begins_with_the_current_versions_and_continues_after_a_restart() {
     let at = server.address.clone();
     ok(&at, &["config", "put", "w/1", "a"]);
     ok(&at, &["config", "put", "other", "x"]);
-    let out = server.folder.path().join("watched");
-    let mut watch = Command::new(TENURE)
-        .args(["config", "watch", "w/", "--prefix", "--limit", "4"])
-        .env("TENURE_ENDPOINTS", &at)
-        .stdout(Stdio::from(std::fs::File::create(&out).unwrap()))
-        .spawn()
-        .unwrap();
-    let said = || std::fs::read_to_string(&out).unwrap();
-    wait_for("the first version", Duration::from_secs(10), || said().contains("w/1 (version 1)"));
+    let mut watch = Process::start(tenure_at(&at).args(["config", "watch", "w/", "--prefix", "--limit", "4"]));
+    wait_for("the first version", || watch.stdout().contains("w/1 (version 1)"));
     ok(&at, &["config", "put", "w/2", "b"]);
-    wait_for("another key", Duration::from_secs(10), || said().contains("w/2 (version 1)"));
+    wait_for("another key", || watch.stdout().contains("w/2 (version 1)"));
     server.kill();
     server.start_again(&[]);
     ok(&at, &["config", "put", "w/1", "c"]);
     assert_eq!(call(&at, "delete", &json!({ "key": "w/2" })), 0);
-    wait_for("the end", Duration::from_secs(20), || watch.try_wait().unwrap().is_some());
-    assert_eq!(said(), "w/1 (version 1)\na\nw/2 (version 1)\nb\nw/1 (version 2)\nc\nw/2 (deleted)\n");
+    assert_eq!(watch.wait(), Some(0));
+    assert_eq!(watch.stdout(), "w/1 (version 1)\na\nw/2 (version 1)\nb\nw/1 (version 2)\nc\nw/2 (deleted)\n");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_client_runs_on_the_last_known_good() {
     let mut server = Server::start(&[]);
-    let client = Client::with_options([&server.address], tenure_client::ClientOptions::default()).unwrap();
+    let client = connect(&server);
     let file = server.folder.path().join("limit.config");
     let read = |content: &[u8]| std::str::from_utf8(content).ok()?.parse::<u32>().ok();
-    let open = async |key: &str| {
-        let patience = Duration::from_secs(2);
+    let open = async |key: &str, patience| {
         client.follow_config(key).instance("web-1").cache(&file).patience(patience).open(read).await
     };
-    assert!(matches!(open("limit").await, Err(Error::Refused(_))), "there is none, and nothing is stored");
+    assert!(matches!(open("limit", LIMIT).await, Err(Error::Refused(_))), "there is none, and nothing is stored");
     let publish = async |content: &str, rollout: Option<v1::ConfigRollout>| {
         let (key, content) = ("limit".to_owned(), content.to_owned());
         client.change(v1::ConfigPublishRequest { key, content, rollout, ..Default::default() }).await.unwrap();
     };
     publish("10", None).await;
-    let mut limit = open("limit").await.unwrap();
+    let mut limit = open("limit", LIMIT).await.unwrap();
     assert_eq!((*limit.get(), limit.is_stale(), limit.version().version), (10, false, 1));
     let until = async |limit: &mut tenure_client::Config<u32>, value: u32, is_stale: bool| {
         let reached = async {
@@ -151,7 +151,7 @@ async fn the_client_runs_on_the_last_known_good() {
                 limit.changed().await;
             }
         };
-        let reached = tokio::time::timeout(Duration::from_secs(20), reached).await;
+        let reached = tokio::time::timeout(LIMIT, reached).await;
         assert!(reached.is_ok(), "{limit:?} does not become {value}, stale: {is_stale}");
     };
     publish("20", Some(v1::ConfigRollout { share: 10_000, ..Default::default() })).await;
@@ -166,9 +166,10 @@ async fn the_client_runs_on_the_last_known_good() {
     server.kill();
     until(&mut limit, 30, true).await;
     // The application restarts during an outage, with and without the file.
-    let mut alone = open("limit").await.unwrap();
+    let patience = Duration::from_millis(100);
+    let mut alone = open("limit", patience).await.unwrap();
     assert_eq!((*alone.get(), alone.is_stale(), alone.version().version), (30, true, 4));
-    assert!(open("another").await.is_err(), "the file belongs to one key");
+    assert!(open("another", patience).await.is_err(), "the file belongs to one key");
     server.start_again(&[]);
     until(&mut alone, 30, false).await;
     publish("40", None).await;

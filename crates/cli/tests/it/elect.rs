@@ -1,19 +1,12 @@
 //! `tenure elect` against a real server.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::{Command, Stdio};
-use std::time::Duration;
-
 use crate::common::{Server, TENURE, json, ok, tenure, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::supervise::{Process, tenure_at};
+use rustix::process::Signal;
 use serde_json::Value;
 
-const LIMIT: Duration = Duration::from_secs(10);
-
-fn elect(server: &Server, args: &[&str]) -> Command {
-    let mut command = Command::new(TENURE);
-    command.arg("elect").args(args).env("TENURE_ENDPOINTS", &server.address).stdout(Stdio::piped());
-    command
+fn elect(server: &Server, args: &[&str]) -> Process {
+    Process::start(tenure_at(&server.address).arg("elect").args(args))
 }
 
 /// The value of the leader.
@@ -33,41 +26,45 @@ fn a_command_runs_while_elected() {
     assert_eq!(ok(at, &["get", "k"]), "v");
     assert!(ok(at, &["elect", "e"]).contains("free"), "it was released");
 
-    let mut first = elect(&server, &["e", "--value", "one", "--ttl", "5s", "--", "sleep", "60"]).spawn().unwrap();
-    wait_for("the first to lead", LIMIT, || value(&server) == "one");
+    let mut first = elect(&server, &["e", "--value", "one", "--ttl", "1h", "--", "sleep", "600"]);
+    wait_for("the first to lead", || value(&server) == "one");
     let busy = tenure(at, &["elect", "e", "-n", "--", "true"]);
     assert_eq!(busy.code, 1, "{}", busy.err);
-    let mut second = elect(&server, &["e", "--value", "two", "--priority", "3", "--", "true"]).spawn().unwrap();
-    wait_for("a waiter", LIMIT, || json(at, &["elect", "e"])["lock"]["waiter_count"] == "1");
+    let mut second = elect(&server, &["e", "--value", "two", "--priority", "3", "--", "true"]);
+    wait_for("a waiter", || json(at, &["elect", "e"])["lock"]["waiter_count"] == "1");
     let shown = ok(at, &["elect", "e"]);
     assert!(shown.contains("should yield") && shown.contains("value: one"), "{shown}");
-    kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
-    assert_eq!(first.wait().unwrap().code(), Some(143), "the command's signal");
-    assert_eq!(second.wait().unwrap().code(), Some(0), "the next was elected");
+    first.signal(Signal::TERM);
+    assert_eq!(first.wait(), Some(143), "the command's signal");
+    assert_eq!(second.wait(), Some(0), "the next was elected");
 }
 
 #[test]
 fn a_leader_that_should_yield_is_asked_to_stop() {
     let server = Server::start(&[]);
-    let words = ["e", "--value", "one", "--yield", "--ttl", "2s", "--", "sleep", "60"];
-    let mut first = elect(&server, &words).spawn().unwrap();
-    wait_for("the first to lead", LIMIT, || value(&server) == "one");
+    // The leader learns of the waiter with its next renewal, after a third of the TTL.
+    let words = ["e", "--value", "one", "--yield", "--ttl", "9s", "--", "sleep", "600"];
+    let mut first = elect(&server, &words);
+    wait_for("the first to lead", || value(&server) == "one");
     let second = tenure(&server.address, &["elect", "e", "--priority", "1", "--", "true"]);
     assert_eq!(second.code, 0, "{}", second.err);
-    assert_eq!(first.wait().unwrap().code(), Some(143));
+    assert_eq!(first.wait(), Some(143));
 }
 
 #[test]
 fn watchers_see_each_leader_and_each_value() {
     let server = Server::start(&[]);
-    let mut watcher = elect(&server, &["e", "--watch"]).spawn().unwrap();
-    let mut lines = BufReader::new(watcher.stdout.take().unwrap()).lines().map(Result::unwrap);
+    let watcher = elect(&server, &["e", "--watch"]);
+    let mut lines = (0..).map(|number| {
+        wait_for("a line", || watcher.stdout().matches('\n').count() > number);
+        watcher.stdout().lines().nth(number).unwrap().to_owned()
+    });
     assert!(lines.next().unwrap().starts_with("SYNCED"));
     let post = |path: &str, body: &str| {
         let answer = server.post(path, body);
         (answer.status, serde_json::from_str::<Value>(&answer.body).unwrap())
     };
-    let (_, session) = post("/v1/sessions:create", r#"{"ttl_ms":"60000"}"#);
+    let (_, session) = post("/v1/sessions:create", r#"{"ttl_ms":"3600000"}"#);
     let session = session["id"].as_str().unwrap();
     let (_, led) = post("/v1/locks:acquire", &format!(r#"{{"name":"e","session":"{session}","value":"a"}}"#));
     let token = led["token"].as_str().unwrap();
@@ -82,6 +79,4 @@ fn watchers_see_each_leader_and_each_value() {
     assert!(lines.next().unwrap().starts_with("DELETE"));
     let (status, fenced) = post("/v1/locks:publish", &publish);
     assert_eq!((status, fenced["code"].as_str()), (412, Some("FENCED")), "{fenced}");
-    watcher.kill().unwrap();
-    watcher.wait().unwrap();
 }

@@ -2,11 +2,8 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::Duration;
 
-use crate::common::{Server, TENURE, ended, free_address, http, json, ok, tenure, wait_for};
-
-const LIMIT: Duration = Duration::from_secs(30);
+use crate::common::{Server, TENURE, ended, free_address, http, isolated, json, ok, run, tenure, wait_for};
 
 struct Member {
     name: &'static str,
@@ -25,6 +22,8 @@ fn flags(name: &str, client: &str, peer: &str, cluster: &str, state: &str) -> Ve
         format!("--initial-cluster={cluster}"),
         format!("--initial-cluster-state={state}"),
         "--initial-cluster-token=tests".to_owned(),
+        // As `STABLE_LEADER`.
+        "--election-timeout=5000".to_owned(),
         // This allows adding members immediately.
         "--strict-reconfig-check=false".to_owned(),
     ]
@@ -71,7 +70,7 @@ fn a_cluster_grows_as_one_of_etcd() {
         let all = json(members[0].address(), &["member", "list"])["members"].clone();
         all.as_array().unwrap().iter().filter(|member| member["role"] == "VOTER").count()
     };
-    wait_for("four voters", LIMIT, || voters() == 4);
+    wait_for("four voters", || voters() == 4);
     // etcd reads these flags at the first start only.
     fourth.server.stop();
     let client = fourth.address().to_owned();
@@ -94,10 +93,13 @@ fn a_frozen_member_is_not_healthy() {
     };
     let mut servers: Vec<Server> = named.iter().map(begin).collect();
     servers.iter_mut().for_each(Server::await_ready);
-    let first = &servers[0];
-    ok(&first.address, &["put", "k", "v"]);
+    let address = servers[0].address.clone();
+    ok(&address, &["put", "k", "v"]);
     servers[2].freeze();
-    wait_for("the silence to be noticed", LIMIT, || tenure(&first.address, &["status"]).out.contains("infra2 is down"));
+    wait_for("the silence to be noticed", || tenure(&address, &["status"]).out.contains("infra2 is down"));
+    // The frozen member may have been the leader.
+    servers[0].await_ready();
+    let first = &servers[0];
     let members = json(&first.address, &["member", "list"])["members"].clone();
     let remove = |name: &str| {
         let member = members.as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
@@ -138,7 +140,7 @@ const DASHBOARDS: &[(&str, &str, &[&str])] = &[
 fn public_dashboards_and_alerts_have_their_figures(members: &[Member]) {
     // Some metrics exist only on the leader, and only after the first answer to a heartbeat.
     let all = || members.iter().map(|member| member.server.get("/metrics").body).collect::<String>();
-    wait_for("the round-trip time of a heartbeat", LIMIT, || all().contains("etcd_network_peer_round_trip_time"));
+    wait_for("the round-trip time of a heartbeat", || all().contains("etcd_network_peer_round_trip_time"));
     let pages = all();
     for (name, kind, labels) in DASHBOARDS {
         assert!(pages.contains(&format!("# TYPE {name} {kind}\n")), "{name} is a {kind}");
@@ -172,7 +174,7 @@ fn public_dashboards_and_alerts_have_their_figures(members: &[Member]) {
     };
     assert_eq!(value("etcd_server_quota_backend_bytes"), f64::from(1_u32 << 31));
     assert!(value("etcd_mvcc_db_total_size_in_bytes") < 1e6);
-    wait_for("what was committed", LIMIT, || value("etcd_server_proposals_committed_total") > 3.0);
+    wait_for("what was committed", || value("etcd_server_proposals_committed_total") > 3.0);
 }
 
 #[test]
@@ -214,15 +216,15 @@ fn a_quota_raises_the_alarm_until_there_is_room() {
     assert!(!alarms().contains("NOSPACE"));
     let full = (0..100).map(|_| put()).find(|answer| answer.status != 200).expect("the quota is reached");
     assert!(full.body.contains("database space exceeded"), "{full:?}");
-    wait_for("the alarm", LIMIT, || {
+    wait_for("the alarm", || {
         put();
         alarms().contains("NOSPACE")
     });
     let header = server.post("/v3/kv/range", "{\"key\":\"aw==\"}").body;
     let revision = header.split("\"revision\":\"").nth(1).unwrap().split('"').next().unwrap().to_owned();
     server.post("/v3/kv/compaction", format!("{{\"revision\":\"{revision}\",\"physical\":true}}"));
-    wait_for("room", LIMIT, || put().status == 200);
-    assert!(!alarms().contains("NOSPACE"));
+    wait_for("room", || put().status == 200);
+    wait_for("the end of the alarm", || !alarms().contains("NOSPACE"));
 }
 
 #[test]
@@ -247,6 +249,6 @@ fn unsupported_flags_are_refused_at_once() {
     // The name `etcd` is enough, and the version has the line that tools search for.
     let link = folder.path().join("etcd");
     std::os::unix::fs::symlink(TENURE, &link).unwrap();
-    let version = Command::new(link).arg("--version").output().unwrap().stdout;
+    let version = run(isolated(Command::new(link).arg("--version")), "").stdout;
     assert!(String::from_utf8_lossy(&version).starts_with("etcd Version: 3.7."));
 }

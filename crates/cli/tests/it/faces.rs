@@ -11,9 +11,8 @@
 
 use crate::caller::Caller;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::Duration;
 
-use crate::common::{Answer, Server, http};
+use crate::common::{Answer, LIMIT, Server, http};
 use bytes::{Buf as _, BufMut as _, Bytes};
 use prost::Message as _;
 use prost_reflect::{DescriptorPool, DynamicMessage, MethodDescriptor};
@@ -158,7 +157,7 @@ impl Faces {
             let stream = tonic::Request::new(tokio_stream::once(message));
             self.grpc.streaming(stream, path, Raw).await?.into_inner().message().await
         };
-        let answer = tokio::time::timeout(Duration::from_secs(10), call).await;
+        let answer = tokio::time::timeout(LIMIT, call).await;
         match answer.unwrap_or_else(|_| panic!("no answer of {}", short(method))) {
             Ok(_) => Outcome::default(),
             Err(status) => Outcome::of_status(&status),
@@ -188,7 +187,7 @@ impl Faces {
         self.next += 1;
         let request = v1::Request { id: self.next, method: path(method), body: message.encode_to_vec().into() };
         self.requests.send(v1::Requests { requests: vec![request] }).await.unwrap();
-        let replies = tokio::time::timeout(Duration::from_secs(10), self.replies.message()).await;
+        let replies = tokio::time::timeout(LIMIT, self.replies.message()).await;
         let reply = replies.expect("an answer in time").unwrap().unwrap().replies.pop().unwrap();
         assert_eq!(reply.id, self.next);
         match reply.result.unwrap() {
@@ -303,7 +302,7 @@ fn things(faces: &Faces) -> BTreeMap<&'static str, String> {
     let mut numbers = BTreeMap::new();
     let mut keep = |name, value: &Value| assert!(numbers.insert(name, text(value)).is_none());
     for name in ["$live", "$other", "$dead"] {
-        let session = faces.post("/v1/sessions:create", json!({ "ttl_ms": "60000" }));
+        let session = faces.post("/v1/sessions:create", json!({ "ttl_ms": "600000" }));
         keep(name, &session["id"]);
         if name == "$dead" {
             faces.post("/v1/sessions:end", json!({ "id": session["id"] }));
@@ -315,7 +314,7 @@ fn things(faces: &Faces) -> BTreeMap<&'static str, String> {
     keep("$lock", &lock["token"]);
     let begun = faces.post(
         "/v1/idempotency:begin",
-        json!({ "key": "running", "fingerprint": {"algorithm": "a", "digest": "YQ=="} }),
+        json!({ "key": "running", "attempt_ttl_ms": "600000", "fingerprint": {"algorithm": "a", "digest": "YQ=="} }),
     );
     keep("$attempt", &begun["granted"]["attempt"]);
     let begun = faces.post("/v1/idempotency:begin", json!({ "key": "done" }));

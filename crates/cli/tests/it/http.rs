@@ -15,7 +15,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
-use crate::common::{Answer, Server, http, ok, tenure};
+use crate::common::{Answer, LIMIT, Server, http, isolated, ok, tenure};
 use serde_json::{Value, json};
 
 const JSON: &str = "content-type: application/json\r\n";
@@ -173,8 +173,7 @@ fn h1_nothing_at_all_is_never_a_failure_inside() {
 #[test]
 fn h2_the_description_is_valid() {
     let server = Server::start(&[]);
-    let answer = server.get("/openapi.json");
-    assert_eq!(answer.status, 200);
+    assert_eq!(server.get("/openapi.json").status, 200);
     let document = document(&server);
     let mut ids = BTreeSet::new();
     for call in calls(&document) {
@@ -183,10 +182,16 @@ fn h2_the_description_is_valid() {
         assert!(call.operation["description"].is_string(), "{id} has a description");
     }
     assert!(calls(&document).iter().any(Call::is_stream));
-    // `cargo xtask test` installs a public validator and sets this variable.
-    let Some(validator) = std::env::var_os("OPENAPI_VALIDATOR") else { return };
+}
+
+#[test]
+#[ignore = "needs Python"]
+fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
+    let validator = std::env::var_os("OPENAPI_VALIDATOR");
+    let validator = validator.expect("OPENAPI_VALIDATOR is not set: run this test with `cargo xtask test`");
+    let server = Server::start(&[]);
     let file = server.folder.path().join("openapi.json");
-    fs::write(&file, &answer.body).unwrap();
+    fs::write(&file, server.get("/openapi.json").body).unwrap();
     let output = Command::new(&validator).arg(&file).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
@@ -206,18 +211,21 @@ fn h2_the_description_is_valid() {
 /// Runs the commands of the page from top to bottom in one shell, against a fresh member. The page
 /// must show their answers. `UPDATE=1` writes the answers into the page.
 #[test]
+#[ignore = "needs curl, jq"]
 fn h3_the_page_shows_the_answers_of_its_commands() {
     let server = Server::start(&[]);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");
     let page = fs::read_to_string(&file).unwrap();
     let (examples, rest) = examples(&page);
     let folder = server.folder.path();
-    fs::write(folder.join(".curlrc"), "silent\nshow-error\nmax-time = 10\n").unwrap();
+    fs::write(folder.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
     let blocks = examples.iter().enumerate().map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
+    // The page reads streams for a second. A busy machine may need longer for their first events.
+    let script = script.replace("curl -N -m 1 ", "curl -N -m 4 ");
     let mut shell = Command::new("sh");
-    shell.args(["-c", &script]).current_dir(folder).env("CURL_HOME", folder).stdin(Stdio::null());
-    assert!(shell.status().unwrap().success());
+    isolated(&mut shell).args(["-c", &script]).current_dir(folder).env("CURL_HOME", folder).stdin(Stdio::null());
+    assert!(shell.status().unwrap().success(), "the commands failed: are curl and jq installed?");
     let (mut fresh, mut wrong, mut has_header) = (String::new(), Vec::new(), false);
     for (n, example) in examples.iter().enumerate() {
         let printed = |kind: &str| fs::read_to_string(folder.join(format!("{n}.{kind}"))).unwrap();
@@ -238,9 +246,9 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
     }
     if std::env::var_os("UPDATE").is_some() {
         fs::write(&file, fresh + rest).unwrap();
-        return;
+    } else {
+        assert!(wrong.is_empty(), "{}\n(UPDATE=1 writes the answers into the page)", wrong.join("\n\n"));
     }
-    assert!(wrong.is_empty(), "{}\n(UPDATE=1 writes the answers into the page)", wrong.join("\n\n"));
 }
 
 /// A block of commands with the text in front of it, and the answer that the page shows.
@@ -454,11 +462,12 @@ impl Claims<'_> {
                 // Repeat the call until the answer fits.
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 let (verb, call) = last.ok_or("nothing was called")?;
-                let until = std::time::Instant::now() + Duration::from_secs(10);
+                let until = std::time::Instant::now() + LIMIT;
                 while let Err(why) = self.check(line, status.parse().map_err(|_| "no status")?, rest, &answer) {
                     if std::time::Instant::now() > until {
                         return Err(why);
                     }
+                    std::thread::sleep(Duration::from_millis(10));
                     answer = self.call(verb, call, String::new())(usize::MAX);
                 }
             } else if word == "answered" {
@@ -502,7 +511,7 @@ impl Claims<'_> {
         let head = format!("{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}");
         let mut stream = std::net::TcpStream::connect(&self.server.address).unwrap();
         move |count| {
-            stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+            stream.set_read_timeout(Some(LIMIT)).unwrap();
             stream.write_all(head.as_bytes()).unwrap();
             let mut lines = BufReader::new(stream).lines().map(|line| line.unwrap());
             // The server has ended, because the test is over while this call still waits.
@@ -567,6 +576,7 @@ fn whole(server: &Server, verb: &str, path: &str, headers: &str, body: &str) -> 
     let mut stream = std::net::TcpStream::connect(&server.address).unwrap();
     let length = body.len();
     let head = format!("{verb} {path} HTTP/1.0\r\nhost: x\r\ncontent-length: {length}\r\n{headers}\r\n{body}");
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     stream.write_all(head.as_bytes()).unwrap();
     let mut text = String::new();
     stream.read_to_string(&mut text).unwrap();

@@ -2,9 +2,10 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use crate::common::{Answer, Server, http};
+use crate::common::{Answer, LIMIT, Server, http};
+use crate::rust_client::{HOUR, connect, within_limit};
 use axum::extract::Extension;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
@@ -13,13 +14,21 @@ use axum::{Router, body::Bytes};
 use serde_json::Value;
 use tenure_client::tower::IdempotencyLayer;
 use tenure_client::{Attempt, Client};
+use tokio::sync::RwLock;
 use tonic::codegen::Service as _;
 use tracing::Instrument as _;
 
-async fn serve(layer: IdempotencyLayer, orders: Arc<AtomicU64>) -> String {
+#[derive(Default)]
+struct Orders {
+    count: AtomicU64,
+    /// No order finishes while the test holds this for writing.
+    gate: RwLock<()>,
+}
+
+async fn serve(layer: IdempotencyLayer, orders: Arc<Orders>) -> String {
     let slow = |Extension(attempt): Extension<Attempt>, body: Bytes| async move {
-        tokio::time::sleep(Duration::from_millis(400)).await;
-        let order = orders.fetch_add(1, Ordering::SeqCst) + 1;
+        drop(orders.gate.read().await);
+        let order = orders.count.fetch_add(1, Ordering::SeqCst) + 1;
         assert!(attempt.token() > 0);
         let headers = [("content-encoding", "identity"), ("set-cookie", "secret=1"), ("traceparent", "t")];
         (StatusCode::CREATED, headers, format!("order {order} of {} bytes", body.len()))
@@ -42,7 +51,20 @@ async fn serve(layer: IdempotencyLayer, orders: Arc<AtomicU64>) -> String {
     address
 }
 
+/// Sends a request, and repeats it while its key is in flight, as a client must: if the server is
+/// slow, the layer passes a response on before it is stored.
 async fn ask(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> Answer {
+    let began = Instant::now();
+    loop {
+        let response = send(address, method, path, headers, body).await;
+        if response.status != 409 || kind(&response) != "in-flight" || began.elapsed() > LIMIT {
+            return response;
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+async fn send(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> Answer {
     let (address, headers, body) = (address.to_owned(), format!("x-user: alice\r\n{headers}"), body.to_owned());
     tokio::task::spawn_blocking(move || http(&address, method, path, &headers, body.as_bytes()).unwrap()).await.unwrap()
 }
@@ -57,6 +79,7 @@ async fn raw(address: &str, headers: &str, body: &str) -> String {
     let (address, request) = (address.to_owned(), format!("{head}\r\n{headers}\r\n{body}"));
     let ask = move || {
         let mut stream = std::net::TcpStream::connect(address).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
         stream.write_all(request.as_bytes()).unwrap();
         let mut answer = String::new();
         stream.read_to_string(&mut answer).unwrap();
@@ -73,14 +96,14 @@ fn kind(answer: &Answer) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_runs_each_key_once() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let user = |request: &Parts| request.headers.get("x-user")?.to_str().ok().map(str::to_owned);
     let layer = IdempotencyLayer::new(&client, user)
         .service("shop")
         .request_bytes_max(1_000)
-        .attempt_ttl(Duration::from_secs(2))
+        .attempt_ttl(HOUR)
         .ignore_fields(["/sent_at".to_owned()]);
-    let orders = Arc::new(AtomicU64::new(0));
+    let orders = Arc::new(Orders::default());
     let address = serve(layer, orders.clone()).await;
 
     // Safe methods pass. A change needs a valid key.
@@ -98,26 +121,24 @@ async fn a_service_runs_each_key_once() {
 
     // Of twenty requests at once, one runs. Retries get its answer, with or without quotes around
     // the key.
-    let at_once: Vec<_> = (0..20)
-        .map(|_| {
-            let address = address.clone();
-            tokio::spawn(async move {
-                ask(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1,"sent_at":1}"#).await
-            })
-        })
-        .collect();
-    let mut created = 0;
-    for answer in at_once {
-        let answer = answer.await.unwrap();
-        match answer.status {
-            201 => created += 1,
-            _ => assert_eq!((answer.status, &*kind(&answer)), (409, "in-flight")),
-        }
+    let closed = orders.gate.write().await;
+    let mut at_once = tokio::task::JoinSet::new();
+    for _ in 0..20 {
+        let address = address.clone();
+        at_once.spawn(async move {
+            send(&address, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1,"sent_at":1}"#).await
+        });
     }
-    assert_eq!((created, orders.load(Ordering::SeqCst)), (1, 1));
+    for _ in 0..19 {
+        let refused = within_limit(at_once.join_next()).await.unwrap().unwrap();
+        assert_eq!((refused.status, &*kind(&refused)), (409, "in-flight"));
+    }
+    drop(closed);
+    let created = within_limit(at_once.join_next()).await.unwrap().unwrap();
+    assert_eq!((created.status, orders.count.load(Ordering::SeqCst)), (201, 1));
     let again = ask(&address, "POST", "/orders", "idempotency-key: \"k-1\"\r\n", r#"{"sent_at": 2, "a": 1}"#).await;
     assert_eq!((again.status, &*again.body), (201, "order 1 of 19 bytes"));
-    assert_eq!(orders.load(Ordering::SeqCst), 1);
+    assert_eq!(orders.count.load(Ordering::SeqCst), 1);
     let shipping = serve(IdempotencyLayer::new(&client, user).service("shipping"), orders.clone()).await;
     let passed_on = ask(&shipping, "POST", "/orders", "idempotency-key: k-1\r\n", r#"{"a":1}"#).await;
     assert_eq!(passed_on.body, "order 2 of 7 bytes", "a key belongs to its service");
@@ -170,11 +191,11 @@ async fn without_the_service_nothing_runs() {
     let unused = crate::common::free_address();
     let options = tenure_client::ClientOptions::default().timeout(Duration::from_millis(300));
     let client = Client::with_options([unused], options).unwrap();
-    let orders = Arc::new(AtomicU64::new(0));
+    let orders = Arc::new(Orders::default());
     let address = serve(IdempotencyLayer::new(&client, |_| Some("alice".to_owned())), orders.clone()).await;
     let refused = ask(&address, "POST", "/orders", "idempotency-key: k\r\n", "{}").await;
     assert_eq!((refused.status, &*kind(&refused)), (503, "unavailable"));
-    assert_eq!(orders.load(Ordering::SeqCst), 0);
+    assert_eq!(orders.count.load(Ordering::SeqCst), 0);
     assert_eq!(ask(&address, "GET", "/free", "", "").await.body, "free");
 }
 
@@ -182,7 +203,7 @@ async fn without_the_service_nothing_runs() {
 #[tokio::test]
 async fn a_service_runs_in_the_span_of_its_request() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let _logs = tracing::subscriber::set_default(tracing_subscriber::registry());
     let tell = || async { tracing::Span::current().metadata().map_or("none", tracing::Metadata::name) };
     let layer = IdempotencyLayer::new(&client, |_| Some("alice".to_owned()));

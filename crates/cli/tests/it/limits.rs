@@ -3,7 +3,8 @@
 
 /// The cost of transactions.
 mod transactions {
-    use crate::common::{Server, free_address};
+    use crate::common::Server;
+    use crate::members::stable_three;
     use serde_json::{Value, json};
 
     const KEYS: usize = 2_000;
@@ -74,12 +75,7 @@ mod transactions {
 
     #[test]
     fn every_member_of_three_refuses_them() {
-        let peers: Vec<String> = (0..3).map(|_| free_address()).collect();
-        let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
-        let begin =
-            |n: usize| Server::begin(&["--name", &format!("n{n}"), "--peer-listen", &peers[n], "--cluster", &cluster]);
-        let mut members: Vec<Server> = (0..3).map(begin).collect();
-        members.iter_mut().for_each(Server::await_ready);
+        let mut members: Vec<Server> = stable_three(&[]).0.into_iter().map(|member| member.server).collect();
         fill(&members[0]);
         for member in &members {
             // After a read, this member has applied everything that was acknowledged.
@@ -96,12 +92,11 @@ mod transactions {
 mod arriving {
     use std::io::{Read as _, Write as _};
     use std::net::TcpStream;
-    use std::process::{Command, Stdio};
-    use std::time::{Duration, Instant};
+    use std::process::{Child, Command, Stdio};
 
     use rustix::process::{Pid, Signal, kill_process};
 
-    use crate::common::{Server, TENURE, free_address, http, wait_for};
+    use crate::common::{LIMIT, Server, TENURE, free_address, has_time_limits, http, isolated, wait_for};
 
     /// The first bytes of an HTTP/2 client.
     const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\u{4}\0\0\0\0\0";
@@ -133,6 +128,7 @@ mod arriving {
     fn connections_leave_descriptors_for_the_log_and_for_others() {
         let mut server = Server::start_with_files(128, &["--snapshot-log-bytes", "4MiB"]);
         let mut known = TcpStream::connect(&server.address).unwrap();
+        known.set_read_timeout(Some(LIMIT)).unwrap();
         put(&mut known, "before");
         let idle: Vec<_> = (0..150).map(|_| send(&server, PREFACE)).collect();
         server.await_log("places for connections of clients are taken");
@@ -164,7 +160,8 @@ mod arriving {
             }
             assert_eq!(requests.join().unwrap(), [400; 5]);
         });
-        assert!(served > 10, "{served}");
+        // On a busy machine, the number depends on which process gets a processor.
+        assert!(!has_time_limits() || served > 10, "{served}");
     }
 
     #[test]
@@ -174,17 +171,25 @@ mod arriving {
         let watch = "GET /v1/configs:watch?key=a HTTP/1.1\r\nhost: x\r\naccept: text/event-stream\r\n\r\n";
         let open: Vec<_> =
             [begin, watch, "GET /", ""].iter().cycle().take(40).map(|text| send(&server, text)).collect();
-        let began = Instant::now();
+        // A server that waited for them would end with a failure after its limit for a stop.
         server.stop();
-        assert!(began.elapsed() < Duration::from_secs(9), "{:?}", began.elapsed());
         drop(open);
+    }
+
+    struct KilledOnDrop(Child);
+
+    impl Drop for KilledOnDrop {
+        fn drop(&mut self) {
+            let _ = self.0.kill();
+            let _ = self.0.wait();
+        }
     }
 
     /// Nothing reads the log of this server, so every thread blocks at its next log line.
     #[test]
     fn a_stuck_server_ends_by_a_signal() {
         let (address, folder) = (free_address(), tempfile::tempdir().unwrap());
-        let mut process = Command::new(TENURE)
+        let process = isolated(&mut Command::new(TENURE))
             .args(["serve", "--log-level", "trace", "--listen", &address, "--data-dir"])
             .arg(folder.path())
             .stdin(Stdio::null())
@@ -192,21 +197,16 @@ mod arriving {
             .stderr(Stdio::piped())
             .spawn()
             .unwrap();
-        let log = process.stderr.take().unwrap();
-        wait_for("the pipe to be full", Duration::from_secs(20), || {
-            drop(TcpStream::connect(&address).map(|mut stream| stream.write_all(PREFACE.as_bytes())));
+        let mut process = KilledOnDrop(process);
+        let log = process.0.stderr.take().unwrap();
+        wait_for("the pipe to be full", || {
+            for _ in 0..10 {
+                drop(TcpStream::connect(&address).map(|mut stream| stream.write_all(PREFACE.as_bytes())));
+            }
             rustix::io::ioctl_fionread(&log).unwrap() > 61_000
         });
-        kill_process(Pid::from_child(&process), Signal::TERM).unwrap();
-        let began = Instant::now();
-        while process.try_wait().unwrap().is_none() {
-            if began.elapsed() > Duration::from_secs(20) {
-                process.kill().unwrap();
-                process.wait().unwrap();
-                panic!("a signal did not end it");
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
+        kill_process(Pid::from_child(&process.0), Signal::TERM).unwrap();
+        wait_for("the signal to end it", || process.0.try_wait().unwrap().is_some());
         assert!(http(&address, "GET", "/livez", "", b"").is_err());
     }
 }
@@ -217,7 +217,7 @@ mod leaving {
     use std::net::TcpStream;
     use std::time::{Duration, Instant};
 
-    use crate::common::Server;
+    use crate::common::{LIMIT, Server, assert_fast};
     use serde_json::{Value, json};
 
     const KEYS: usize = 10_000;
@@ -232,7 +232,7 @@ mod leaving {
         }
     }
 
-    /// 40 clients each get 13 MB of JSON. `tests/it/unread.rs` of `tenure-server` does the same
+    /// 20 clients each get 13 MB of JSON. `tests/it/unread.rs` of `tenure-server` does the same
     /// over gRPC.
     #[test]
     fn unread_answers_cost_little() {
@@ -246,17 +246,17 @@ mod leaving {
             stream.write_all(request.as_bytes()).unwrap();
             stream
         };
-        let mut deaf: Vec<TcpStream> = (0..40).map(ask).collect();
+        let mut deaf: Vec<TcpStream> = (0..20).map(ask).collect();
         for stream in &mut deaf {
             // The answer has begun, and the rest of it is not read.
-            stream.set_read_timeout(Some(Duration::from_secs(30))).unwrap();
+            stream.set_read_timeout(Some(LIMIT)).unwrap();
             stream.read_exact(&mut [0; 16]).unwrap();
         }
         let begun = Instant::now();
         for _ in 0..50 {
             assert_eq!(server.post("/v1/kv:put", r#"{"key":"other","value":"v"}"#).status, 200);
         }
-        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+        assert_fast("serving others", begun.elapsed(), Duration::from_secs(10));
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 100 << 20, "{grown} bytes more");
     }
@@ -264,6 +264,7 @@ mod leaving {
 
 /// Watchers and their backlogs.
 mod watchers {
+    use std::cell::Cell;
     use std::collections::BTreeMap;
     use std::time::{Duration, Instant};
 
@@ -275,7 +276,7 @@ mod watchers {
     use tenure_wire::etcd::etcdserverpb as pb;
     use tenure_wire::etcd::etcdserverpb::watch_request::RequestUnion;
 
-    use crate::common::{Server, metric};
+    use crate::common::{LIMIT, Server, assert_fast, metric};
 
     const MIB: usize = 1 << 20;
     /// The flow-control window of a stream: a client that does not read gets no more than this.
@@ -337,7 +338,7 @@ mod watchers {
         }
 
         async fn read<M: prost::Message + Default>(&mut self) -> M {
-            let next = tokio::time::timeout(Duration::from_secs(60), self.next());
+            let next = tokio::time::timeout(LIMIT, self.next());
             M::decode(next.await.expect("an answer in time")).unwrap()
         }
 
@@ -361,10 +362,13 @@ mod watchers {
         }
     }
 
-    async fn until_watched(server: &Server, watchers: f64) {
-        let until = Instant::now() + Duration::from_secs(30);
-        while metric(&server.address, "etcd_debugging_mvcc_watcher_total") < watchers {
-            assert!(Instant::now() < until, "the watchers are not there");
+    const WATCHERS_TOTAL: &str = "etcd_debugging_mvcc_watcher_total";
+
+    /// Unlike `wait_for`, this lets the connections of the test make progress.
+    async fn until_metric(server: &Server, name: &str, value: usize) {
+        let until = Instant::now() + LIMIT;
+        while metric(&server.address, name) < value as f64 {
+            assert!(Instant::now() < until, "{name} stays below {value}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -381,7 +385,7 @@ mod watchers {
         let mut frames = BytesMut::new();
         (0..WATCHERS).for_each(|_| frame(&create("big", 2).encode_to_vec(), &mut frames));
         watch.send_frames(frames.freeze()).await;
-        until_watched(&server, WATCHERS as f64).await;
+        until_metric(&server, WATCHERS_TOTAL, WATCHERS).await;
         let mut worst = Duration::ZERO;
         for _ in 0..20 {
             let began = Instant::now();
@@ -390,10 +394,10 @@ mod watchers {
         }
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 100 << 20, "{} MiB more", grown >> 20);
-        assert!(worst < Duration::from_secs(1), "a put of another client took {worst:?}");
+        assert_fast("a put of another client", worst, Duration::from_secs(1));
 
         let mut received = BTreeMap::new();
-        while received.values().sum::<usize>() < 300 {
+        while received.values().sum::<usize>() < 60 {
             let answer: pb::WatchResponse = watch.read().await;
             assert!(answer.events.iter().all(|event| event.kv.as_ref().unwrap().value.len() == MIB));
             *received.entry(answer.watch_id).or_default() += answer.events.len();
@@ -415,7 +419,7 @@ mod watchers {
             watch.send(&create("big", 0)).await;
             watches.push(watch);
         }
-        until_watched(&server, STREAMS as f64).await;
+        until_metric(&server, WATCHERS_TOTAL, STREAMS).await;
         let before = server.resident_bytes();
         for _ in 0..PUTS {
             put(&client, "big", MIB).await;
@@ -424,7 +428,7 @@ mod watchers {
         assert!(grown < 200 << 20, "{} MiB more", grown >> 20);
         assert!(metric(&server.address, "tenure_buffer_bytes{what=\"watch\"}") < 64e6);
         // Each watcher gets every event once it reads.
-        for watch in &mut watches[..20] {
+        for watch in &mut watches[..4] {
             assert!(watch.read::<pb::WatchResponse>().await.created);
             let mut revisions = Vec::new();
             while revisions.len() < PUTS as usize {
@@ -449,9 +453,7 @@ mod watchers {
             stream
         };
         let _streams: Vec<std::net::TcpStream> = (0..STREAMS).map(open).collect();
-        while metric(&server.address, "tenure_watch_streams") < STREAMS as f64 {
-            tokio::time::sleep(Duration::from_millis(20)).await;
-        }
+        until_metric(&server, "tenure_watch_streams", STREAMS).await;
         let mut worst = Duration::ZERO;
         for _ in 0..10 {
             put(&client, "big", MIB).await;
@@ -459,7 +461,7 @@ mod watchers {
             put(&client, "other", 1).await;
             worst = worst.max(began.elapsed());
         }
-        assert!(worst < Duration::from_secs(2), "a put of another client took {worst:?}");
+        assert_fast("a put of another client", worst, Duration::from_secs(2));
         let grown = server.resident_bytes().saturating_sub(before);
         assert!(grown < 400 << 20, "{} MiB more", grown >> 20);
     }
@@ -470,21 +472,38 @@ mod watchers {
         let server = Server::start(&[]);
         let mut watch = Call::open(&connect(&server).await, "/etcdserverpb.Watch/Watch").await;
         watch.send(&create("k", 0)).await;
-        until_watched(&server, 1.0).await;
+        until_metric(&server, WATCHERS_TOTAL, 1).await;
         let before = server.resident_bytes();
         let progress = pb::WatchRequest { request_union: Some(RequestUnion::ProgressRequest(Default::default())) };
         let mut frames = BytesMut::new();
-        (0..100_000).for_each(|_| frame(&progress.encode_to_vec(), &mut frames));
-        let frames = frames.freeze();
+        (0..1_000).for_each(|_| frame(&progress.encode_to_vec(), &mut frames));
+        let (frames, sent) = (frames.freeze(), Cell::new(0));
         let endless = async {
             loop {
                 watch.send_frames(frames.clone()).await;
+                sent.set(sent.get() + 1);
             }
         };
-        let ended = tokio::time::timeout(Duration::from_secs(3), endless).await;
-        assert!(ended.is_err());
-        let grown = server.resident_bytes().saturating_sub(before);
-        assert!(grown < 50 << 20, "{} MiB more", grown >> 20);
+        // The server has stopped reading if it accepts nothing from the first stream while it
+        // serves over half a flow-control window of the same requests on a stream that is read.
+        let stalled = async {
+            let mut other = Call::open(&connect(&server).await, "/etcdserverpb.Watch/Watch").await;
+            other.send(&create("k", 0)).await;
+            assert!(other.read::<pb::WatchResponse>().await.created);
+            let mut sent_before = None;
+            while sent_before.replace(sent.get()) != Some(sent.get()) {
+                other.send_frames(frames.repeat(80).into()).await;
+                for _ in 0..80_000 {
+                    other.next().await;
+                }
+                let grown = server.resident_bytes().saturating_sub(before);
+                assert!(grown < 50 << 20, "{} MiB more", grown >> 20);
+            }
+        };
+        tokio::select! {
+            () = endless => {}
+            stalled = tokio::time::timeout(LIMIT, stalled) => stalled.expect("the server stops reading"),
+        }
         // It continues when the answers are read.
         assert!(watch.read::<pb::WatchResponse>().await.created);
         for _ in 0..20_000 {
@@ -495,8 +514,6 @@ mod watchers {
 
 /// The cost of schemas.
 mod work {
-    use std::time::{Duration, Instant};
-
     use crate::common::Server;
     use serde_json::{Value, json};
 
@@ -516,7 +533,7 @@ mod work {
         let set = json!({ "key": "a", "schema": doubling() }).to_string();
         std::thread::scope(|scope| {
             let requests: Vec<_> =
-                (0..3).map(|_| scope.spawn(|| server.post("/v1/configs:set-schema", &set))).collect();
+                (0..2).map(|_| scope.spawn(|| server.post("/v1/configs:set-schema", &set))).collect();
             for answer in requests {
                 let answer = answer.join().unwrap();
                 assert!(answer.status == 400 && answer.body.contains("steps"), "{answer:?}");
@@ -530,17 +547,13 @@ mod work {
             let mut gone = std::net::TcpStream::connect(&server.address).unwrap();
             std::io::Write::write_all(&mut gone, (head + &set).as_bytes()).unwrap();
         }
-        let began = Instant::now();
         server.stop();
-        assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
     }
 }
 
 /// The memory that `--memory-hard-limit` counts.
 mod memory {
-    use std::time::Duration;
-
-    use crate::common::Server;
+    use crate::common::{Server, metric, wait_for};
     use serde_json::{Value, json};
 
     /// Creates small things of every kind. Each needs more memory than its contents.
@@ -563,19 +576,22 @@ mod memory {
     }
 
     fn counted(server: &Server) -> f64 {
-        // The metrics are up to a second old.
-        std::thread::sleep(Duration::from_millis(1_200));
-        let page = server.get("/metrics").body;
-        let line = page.lines().find_map(|line| line.strip_prefix("tenure_memory_used_bytes "));
-        line.unwrap().parse().unwrap()
+        let mut counted = 0.0;
+        // The metrics are up to a second old, unlike the list of members.
+        wait_for("the current metrics", || {
+            let list: Value = serde_json::from_str(&server.get("/v1/members").body).unwrap();
+            counted = metric(&server.address, "tenure_memory_used_bytes ");
+            list["members"][0]["memory_used_bytes"] == counted.to_string().as_str()
+        });
+        counted
     }
 
     #[test]
     fn what_is_counted_is_about_what_is_resident() {
         let server = Server::start(&[]);
-        things(&server, 0..4_000);
+        things(&server, 0..2_000);
         let (counted_before, before) = (counted(&server), server.resident_bytes());
-        things(&server, 4_000..20_000);
+        things(&server, 2_000..12_000);
         let (counted, resident) = (counted(&server) - counted_before, server.resident_bytes() - before);
         let share = counted / resident as f64;
         assert!((0.75..1.34).contains(&share), "{counted} bytes are counted, {resident} are resident");

@@ -7,29 +7,28 @@
 //!   data of the new owner.
 
 use std::fs;
-use std::net::TcpListener;
-use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
-use std::time::{Duration, Instant};
+use std::process::{Command, Output};
+use std::time::{Duration, Instant, SystemTime};
 
-use crate::common::{TENURE, hearing};
+use crate::common::{COMMAND_TIMEOUT, TENURE, assert_fast, free_address, isolated, run, wait_for};
+use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, lives, tenure_at};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use serde_json::Value;
 
 /// A server in its own folder, and the commands of these tests.
 struct Server(crate::common::Server);
 
-const FLAGS: [&str; 2] = ["--log-level", "warn"];
-
 impl Server {
     fn start() -> Self {
-        Self(crate::common::Server::start(&FLAGS))
+        Self(crate::common::Server::start(&[]))
     }
 
     /// Kills the server, and starts it again with the same folder and address.
     fn restart(&mut self) {
         self.kill();
-        self.0.start_again(&FLAGS);
+        self.0.start_again(&[]);
     }
 
     fn kill(&mut self) {
@@ -37,8 +36,8 @@ impl Server {
     }
 
     fn tenure(&self, args: &[&str]) -> Command {
-        let mut command = hearing();
-        command.args(args).env("TENURE_ENDPOINTS", &self.0.address).env("TENURE", TENURE).stdin(Stdio::null());
+        let mut command = tenure_at(&self.0.address);
+        command.args(args).env("TENURE", TENURE);
         command
     }
 
@@ -50,7 +49,16 @@ impl Server {
     }
 
     fn run(&self, flags: &[&str], script: &str) -> Output {
-        self.lock(flags, script).output().unwrap()
+        run(&mut self.lock(flags, script), "")
+    }
+
+    fn spawn(&self, flags: &[&str], script: &str) -> Process {
+        Process::start(&mut self.lock(flags, script))
+    }
+
+    /// The state of the lock `l`.
+    fn info(&self) -> Value {
+        serde_json::from_str::<Value>(&self.0.get("/v1/locks/l").body).unwrap()["lock"].take()
     }
 
     fn get(&self, key: &str) -> String {
@@ -72,30 +80,12 @@ impl Server {
     }
 }
 
-fn wait_for(what: &str, ready: impl FnMut() -> bool) {
-    crate::common::wait_for(what, Duration::from_secs(20), ready);
-}
-
 fn pid(number: &str) -> Pid {
     Pid::from_raw(number.parse().unwrap()).unwrap()
 }
 
-fn send(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).unwrap();
-}
-
 fn text(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).into_owned()
-}
-
-/// The state letter of a process, `None` when it is gone.
-fn state(pid: &str) -> Option<char> {
-    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    status.lines().find_map(|line| line.strip_prefix("State:"))?.trim().chars().next()
-}
-
-fn gone(pid: &str) -> bool {
-    matches!(state(pid), None | Some('Z'))
 }
 
 #[test]
@@ -103,11 +93,11 @@ fn two_jobs_under_one_lock_never_overlap() {
     let server = Server::start();
     // `mkdir` fails if another job is running.
     let job = "mkdir busy || echo overlap >> trouble; echo $TENURE_TOKEN >> tokens; sleep 0.05; rmdir busy";
-    let round = |_| server.lock(&["jobs/one", "--ttl", "2s"], job).spawn().unwrap();
+    let round = |_| server.spawn(&["jobs/one", "--ttl", "1h", "--wait", "1h"], job);
     for _ in 0..3 {
-        let copies: Vec<Child> = (0..3).map(round).collect();
+        let copies: Vec<_> = (0..3).map(round).collect();
         for mut copy in copies {
-            assert_eq!(copy.wait().unwrap().code(), Some(0));
+            assert_eq!(copy.wait(), Some(0));
         }
     }
     assert_eq!(server.read("trouble"), "");
@@ -120,22 +110,24 @@ fn two_jobs_under_one_lock_never_overlap() {
 fn a_frozen_owners_guarded_write_is_refused() {
     let server = Server::start();
     let job = r#"
-        echo $TENURE_TOKEN > token.a; echo $$ > pid.a
+        echo $TENURE_TOKEN > token.a; echo $TENURE_SESSION > session.a; echo $$ > pid.a
         until [ -e go ]; do sleep 0.05; done
         "$TENURE" put careless a
         "$TENURE" put guarded a --require-lock "$TENURE_LOCK:$TENURE_TOKEN" 2> refusal
-        echo $? > code.a"#;
-    let mut frozen = server.lock(&["jobs/report", "--ttl", "1500ms"], job).stderr(Stdio::piped()).spawn().unwrap();
+        echo $? > code.a; exec sleep 600"#;
+    let mut frozen = server.spawn(&["jobs/report", "--ttl", "1h"], job);
     let child = pid(&server.await_file("pid.a"));
-    send(&frozen, Signal::STOP);
+    frozen.signal(Signal::STOP);
     kill_process_group(child, Signal::STOP).unwrap();
+    // In the demo below, the session expires instead.
+    assert!(server.tenure(&["session", "end", &server.read("session.a")]).output().unwrap().status.success());
 
     // The new owner still holds the lock when the old one wakes up.
     let takeover = r#"echo $TENURE_TOKEN > token.b
         "$TENURE" put careless b && "$TENURE" put guarded b --require-lock "$TENURE_LOCK:$TENURE_TOKEN"
         echo $? > code.b
         until [ -e done ]; do sleep 0.05; done"#;
-    let mut other = server.lock(&["jobs/report", "--ttl", "2s", "--wait", "20s"], takeover).spawn().unwrap();
+    let mut other = server.spawn(&["jobs/report", "--ttl", "1h"], takeover);
     assert_eq!(server.await_file("code.b"), "0");
     let (token_a, token_b): (u64, u64) =
         (server.read("token.a").parse().unwrap(), server.read("token.b").parse().unwrap());
@@ -150,35 +142,33 @@ fn a_frozen_owners_guarded_write_is_refused() {
     assert!(refusal.contains(&format!("under token {token_b}")) && refusal.contains("hint:"), "{refusal}");
     assert_eq!((server.get("careless").as_str(), server.get("guarded").as_str()), ("a", "b"));
 
-    send(&frozen, Signal::CONT);
-    assert_eq!(frozen.wait().unwrap().code(), Some(76));
+    frozen.signal(Signal::CONT);
+    assert_eq!(frozen.wait(), Some(76));
     fs::write(server.path("done"), "done").unwrap();
-    assert_eq!(other.wait().unwrap().code(), Some(0), "the new owner was not disturbed");
+    assert_eq!(other.wait(), Some(0), "the new owner was not disturbed");
 }
 
 #[test]
 fn a_thawed_supervisor_kills_before_anything_else() {
     let server = Server::start();
-    let mut frozen =
-        server.lock(&["l", "--ttl", "1500ms"], "echo $$ > pid; exec sleep 60").stderr(Stdio::piped()).spawn().unwrap();
+    let mut frozen = server.spawn(&["l", "--ttl", SHORT_TTL], "echo $$ > pid; exec sleep 600");
     let child = server.await_file("pid");
     // Only the supervisor freezes, so nothing can stop its command at the end of the lease.
-    send(&frozen, Signal::STOP);
-    std::thread::sleep(Duration::from_millis(2_500));
-    assert_eq!(state(&child), Some('S'));
-    send(&frozen, Signal::CONT);
-    wait_for("the kill", || gone(&child));
-    assert_eq!(frozen.wait().unwrap().code(), Some(76));
+    frozen.signal(Signal::STOP);
+    wait_for("the end of the lease", || server.info()["holder_count"] == "0");
+    assert!(lives(&child));
+    frozen.signal(Signal::CONT);
+    wait_for("the kill", || !lives(&child));
+    assert_eq!(frozen.wait(), Some(76));
 }
 
 #[test]
 fn a_killed_supervisor_takes_its_command_with_it() {
     let server = Server::start();
-    let mut supervisor = server.lock(&["l", "--ttl", "2s"], "echo $$ > pid; exec sleep 60").spawn().unwrap();
+    let supervisor = server.spawn(&["l", "--ttl", "1h"], "echo $$ > pid; exec sleep 600");
     let child = server.await_file("pid");
-    supervisor.kill().unwrap();
-    supervisor.wait().unwrap();
-    wait_for("the command's end", || gone(&child));
+    supervisor.signal(Signal::KILL);
+    wait_for("the command's end", || !lives(&child));
 }
 
 #[test]
@@ -192,27 +182,24 @@ fn exit_codes_are_the_commands_own_or_of_the_table() {
     assert_eq!(server.tenure(&["lock", "l", "--", "/etc/passwd"]).output().unwrap().status.code(), Some(126));
     assert_eq!(server.tenure(&["lock", "l", "sh", "-c", "exit 4"]).output().unwrap().status.code(), Some(4));
     assert_eq!(server.tenure(&["lock", "l"]).output().unwrap().status.code(), Some(64));
-    let unreachable = server
-        .tenure(&["lock", "l", "--endpoints", "127.0.0.1:1", "--command-timeout", "300ms", "--", "true"])
-        .output()
-        .unwrap();
+    let nowhere = free_address();
+    let unreachable = server.tenure(&["lock", "l", "--endpoints", &nowhere, "--", "true"]).output().unwrap();
     assert_eq!(unreachable.status.code(), Some(69));
-    assert!(text(&unreachable.stderr).contains("127.0.0.1:1"), "{}", text(&unreachable.stderr));
+    assert!(text(&unreachable.stderr).contains(&nowhere), "{}", text(&unreachable.stderr));
 }
 
 #[test]
 fn a_held_lock_is_refused_at_once_or_after_the_wait_with_its_holder() {
     let server = Server::start();
-    let mut holder =
-        server.lock(&["l", "--ttl", "2s"], "echo $TENURE_SESSION > session; exec sleep 60").spawn().unwrap();
+    let mut holder = server.spawn(&["l", "--ttl", "1h"], "echo $TENURE_SESSION > session; exec sleep 600");
     server.await_file("session");
 
     let began = Instant::now();
     let refused = server.run(&["-n", "l"], "echo ran > ran");
     assert_eq!(refused.status.code(), Some(1));
-    let whose = format!("(process {} on ", holder.id());
+    let whose = format!("(process {} on ", holder.child.id());
     assert!(text(&refused.stderr).contains(&whose), "{whose} {}", text(&refused.stderr));
-    assert!(began.elapsed() < Duration::from_secs(2));
+    assert_fast("the refusal", began.elapsed(), Duration::from_secs(2));
 
     let began = Instant::now();
     assert_eq!(server.run(&["-w", "0.5", "-E", "42", "l"], "echo ran > ran").status.code(), Some(42));
@@ -220,25 +207,22 @@ fn a_held_lock_is_refused_at_once_or_after_the_wait_with_its_holder() {
     assert_eq!(server.read("ran"), "", "no command ran without the lock");
 
     // A waiter that gets a signal leaves the queue, and does not run its command.
-    let mut waiter = server.lock(&["l", "--wait", "60s"], "echo ran > ran").spawn().unwrap();
-    wait_for("the waiter to be in the queue", || {
-        let seen = server.tenure(&["call", "locks:get", r#"{"name":"l"}"#]).output().unwrap();
-        text(&seen.stdout).contains(r#""waiter_count": "1""#)
-    });
-    send(&waiter, Signal::TERM);
-    assert_eq!(waiter.wait().unwrap().code(), Some(143));
+    let mut waiter = server.spawn(&["l", "--ttl", "1h", "--wait", "1h"], "echo ran > ran");
+    wait_for("the waiter to be in the queue", || server.info()["waiter_count"] == "1");
+    waiter.signal(Signal::TERM);
+    assert_eq!(waiter.wait(), Some(143));
 
-    send(&holder, Signal::TERM);
-    assert_eq!(holder.wait().unwrap().code(), Some(143), "the command got the signal, too");
+    holder.signal(Signal::TERM);
+    assert_eq!(holder.wait(), Some(143), "the command got the signal, too");
     assert_eq!(server.run(&["-n", "l"], "true").status.code(), Some(0), "the lock is free, and the queue is empty");
 }
 
 #[test]
 fn the_environment_names_the_grant() {
     let server = Server::start();
-    let began_ms =
-        u128::from(rustix::time::clock_gettime(rustix::time::ClockId::Realtime).tv_sec.unsigned_abs()) * 1_000;
-    let output = server.run(&["a b", "--ttl", "20s"], "env");
+    let now_ms = || SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
+    let began_ms = now_ms();
+    let output = server.run(&["a b", "--ttl", "1h"], "env");
     let environment = text(&output.stdout);
     let value =
         |name: &str| environment.lines().find_map(|line| line.strip_prefix(&format!("{name}="))).unwrap().to_owned();
@@ -250,19 +234,20 @@ fn the_environment_names_the_grant() {
     assert_eq!(value("TENURE_ENDPOINTS"), server.0.address);
     assert!(value("TENURE_TOKEN").parse::<u64>().unwrap() > 1 && value("TENURE_SESSION").parse::<u64>().unwrap() > 0);
     let deadline: u128 = value("TENURE_DEADLINE_MS").parse().unwrap();
-    assert!(deadline > began_ms + 15_000 && deadline < began_ms + 25_000, "{deadline} {began_ms}");
+    // The margin and the drift take 11 % of the TTL.
+    assert!((began_ms + 3_000_000..now_ms() + 3_600_000).contains(&deadline), "{deadline} {began_ms}");
 }
 
 #[test]
 fn signals_reach_the_whole_group() {
     let server = Server::start();
     let script = "trap 'echo parent > hup.parent' HUP; sh -c 'trap \"echo child > hup.child; exit\" HUP; echo up > up; while :; do sleep 0.05; done' & wait; wait; exit 5";
-    let mut job = server.lock(&["l", "--ttl", "2s"], script).spawn().unwrap();
+    let mut job = server.spawn(&["l", "--ttl", "1h"], script);
     server.await_file("up");
-    send(&job, Signal::HUP);
+    job.signal(Signal::HUP);
     assert_eq!(server.await_file("hup.child"), "child");
     assert_eq!(server.await_file("hup.parent"), "parent");
-    assert_eq!(job.wait().unwrap().code(), Some(5));
+    assert_eq!(job.wait(), Some(5));
 }
 
 #[test]
@@ -270,106 +255,108 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
     let mut server = Server::start();
     // Both processes ignore the warning, and one is in the background, so the whole group must be
     // killed.
-    let script = "trap 'date +%s%N > warned' TERM; sh -c 'trap \"\" TERM; echo $$ > pid.child; while :; do sleep 0.02; done' & \
-                  echo $$ > pid; while :; do date +%s%N >> alive; sleep 0.02; done";
-    let job = server.lock(&["l", "--ttl", "2s", "--grace", "400ms"], script).stderr(Stdio::piped()).spawn().unwrap();
+    let script = "trap 'date +%s%N > warned' TERM; sh -c 'trap \"\" TERM; echo $$ > pid.child; exec sleep 600' & \
+                  echo $$ > pid; while :; do date +%s%N >> alive; sleep 0.05; done";
+    // A busy machine needs seconds both to start the command and to let it handle the warning.
+    let mut job = Process::start(server.lock(&["l", "--ttl", "8s", "--grace", "3s"], script).envs([DEFAULT_TIMEOUT]));
     let (parent, child) = (server.await_file("pid"), server.await_file("pid.child"));
     let killed_at = Instant::now();
     server.kill();
-    let output = job.wait_with_output().unwrap();
-    let stopped_after = killed_at.elapsed();
-    assert_eq!(output.status.code(), Some(76), "{}", text(&output.stderr));
-    assert!(text(&output.stderr).contains("was lost while the command ran"), "{}", text(&output.stderr));
-    assert!(gone(&parent) && gone(&child));
-    // The last renewal was sent before the server was killed. Of its 2 s, 1.78 s can be used.
-    let (warned, alive) = (last_nanos(&server.read("warned")), last_nanos(&server.read("alive")));
+    assert_eq!(job.wait(), Some(76));
+    // The last renewal was sent before the server was killed. Of its 8 s, 7.12 s can be used. At
+    // its end the program also tries to end the session.
+    assert_fast("the end", killed_at.elapsed(), Duration::from_millis(7_120 + 300 + 500));
+    assert!(job.stderr().contains("was lost while the command ran"));
+    assert!(!lives(&parent) && !lives(&child));
+    let (warned, alive) = (last_time(&server.read("warned")), last_time(&server.read("alive")));
     assert!(warned < alive, "the warning comes while there is time left");
-    assert!(alive - warned < 600_000_000, "and the kill follows at the deadline: {} ms", (alive - warned) / 1_000_000);
-    // At its end the program also tries to end the session.
-    assert!(stopped_after < Duration::from_millis(1_780 + 300 + 500), "{stopped_after:?}");
+    assert_fast("the kill after the warning", alive - warned, Duration::from_millis(3_200));
 }
 
 #[test]
 fn without_a_server_it_ends_within_a_second_of_a_signal() {
     let mut server = Server::start();
     // The second command handles the signal, and succeeds.
-    let scripts = ["echo up > a; exec sleep 60", "trap 'exit 0' TERM; echo up > b; while :; do sleep 0.05; done"];
+    let scripts = ["echo up > a; exec sleep 600", "trap 'exit 0' TERM; echo up > b; while :; do sleep 0.05; done"];
     let jobs = ["a", "b"].into_iter().zip(scripts).map(|(name, script)| {
-        let job = server.lock(&[name], script).stderr(Stdio::null()).spawn().unwrap();
+        let job = Process::start(server.lock(&[name, "--ttl", "1h"], script).envs([DEFAULT_TIMEOUT]));
         server.await_file(name);
         job
     });
-    let jobs: Vec<Child> = jobs.collect();
+    let jobs: Vec<_> = jobs.collect();
     server.kill();
     for (mut job, code) in jobs.into_iter().zip([143, 0]) {
         let signalled_at = Instant::now();
-        send(&job, Signal::TERM);
-        assert_eq!(job.wait().unwrap().code(), Some(code));
-        // A busy machine needs a moment to run it.
-        assert!(signalled_at.elapsed() < Duration::from_millis(1_500), "{code}: {:?}", signalled_at.elapsed());
+        job.signal(Signal::TERM);
+        assert_eq!(job.wait(), Some(code));
+        assert_fast("the end", signalled_at.elapsed(), Duration::from_millis(1_500));
     }
 }
 
 /// The last time in a file. Its writer may have been killed within a line.
-fn last_nanos(text: &str) -> u128 {
-    text.lines().rfind(|line| line.len() == 19).unwrap().parse().unwrap()
+fn last_time(text: &str) -> Duration {
+    Duration::from_nanos(text.lines().rfind(|line| line.len() == 19).unwrap().parse().unwrap())
 }
 
 #[test]
 fn a_restart_of_the_server_within_the_ttl_keeps_the_lock() {
     let mut server = Server::start();
-    let job = server
-        .lock(&["l", "--ttl", "6s"], "echo $TENURE_TOKEN > token; until [ -e go ]; do sleep 0.05; done; exit 7")
-        .spawn()
-        .unwrap();
+    let script = "echo $TENURE_TOKEN > token; until [ -e go ]; do sleep 0.05; done; exit 7";
+    let mut job = server.spawn(&["l", "--ttl", "20s"], script);
     let token = server.await_file("token");
     server.restart();
     assert_eq!(server.run(&["-n", "l"], "true").status.code(), Some(1), "still held");
-    // Altogether this is longer than the TTL, so the new process must have got renewals.
-    std::thread::sleep(Duration::from_secs(3));
+    // Only a renewal makes the remaining time grow.
+    let mut last_ms = u64::MAX;
+    wait_for("a renewal at the new process", || {
+        let remaining_ms = server.info()["holders"][0]["remaining_ms"].as_str().unwrap().parse().unwrap();
+        remaining_ms > std::mem::replace(&mut last_ms, remaining_ms)
+    });
     let guarded = server.tenure(&["put", "k", "v", "--require-lock", &format!("l:{token}")]).output().unwrap();
     assert!(guarded.status.success(), "{}", text(&guarded.stderr));
     fs::write(server.path("go"), "go").unwrap();
-    assert_eq!(job.wait_with_output().unwrap().status.code(), Some(7));
+    assert_eq!(job.wait(), Some(7));
     assert_eq!(server.run(&["-n", "l"], "true").status.code(), Some(0));
 }
 
 #[test]
 fn a_session_that_an_operator_ends_stops_the_command() {
     let server = Server::start();
-    let mut job = server
-        .lock(&["l", "--ttl", "2s", "--lost-code", "99"], "echo $TENURE_SESSION > session; exec sleep 60")
-        .spawn()
-        .unwrap();
+    let script = "echo $TENURE_SESSION > session; exec sleep 600";
+    let mut job = server.spawn(&["l", "--ttl", "1h", "--lost-code", "99"], script);
     let session = server.await_file("session");
     let list = text(&server.tenure(&["session", "list", "-o", "json"]).output().unwrap().stdout);
     assert!([&*session, "tenure lock l", "host"].iter().all(|part| list.contains(part)), "{list}");
     assert!(server.tenure(&["session", "end", &session]).output().unwrap().status.success());
-    assert_eq!(job.wait().unwrap().code(), Some(99));
+    assert_eq!(job.wait(), Some(99));
     assert_eq!(server.tenure(&["session", "end", &session]).output().unwrap().status.code(), Some(13));
 }
 
 #[test]
 fn the_lock_outlives_the_command_while_its_background_processes_run() {
     let server = Server::start();
-    let script = "sh -c 'sleep 1; date +%s%N > background' > /dev/null 2>&1 & exit 3";
-    assert_eq!(server.run(&["l", "--ttl", "2s"], script).status.code(), Some(3));
-    assert_ne!(server.read("background"), "", "the lock was held until the background process had ended");
-    fs::remove_file(server.path("background")).unwrap();
-    assert_eq!(server.run(&["-o", "l", "--ttl", "2s"], script).status.code(), Some(3));
-    assert_eq!(server.read("background"), "", "-o does not wait");
+    let script = "sleep 600 & echo $! > background; exit 3";
+    let mut job = server.spawn(&["l", "--ttl", "1h"], script);
+    job.await_stderr("the lock is held until the processes it started have ended");
+    assert_eq!(server.run(&["-n", "l"], "true").status.code(), Some(1), "still held");
+    kill_process(pid(&server.read("background")), Signal::KILL).unwrap();
+    assert_eq!(job.wait(), Some(3));
+
+    assert_eq!(server.spawn(&["-o", "l"], script).wait(), Some(3));
+    let background = server.read("background");
+    assert!(lives(&background), "-o does not wait");
+    kill_process(pid(&background), Signal::KILL).unwrap();
 }
 
 /// The demo of the README, as a user runs it.
 #[test]
 fn the_demo_shows_the_damage_and_the_guard() {
     let demo = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../examples/guarded-job/demo.sh");
-    let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     // The demo needs its own group, because it stops and continues processes.
     let output =
-        Command::new(demo).env("TENURE", TENURE).env("PORT", port.to_string()).process_group(0).output().unwrap();
+        run(isolated(&mut Command::new(demo)).env("TENURE", TENURE).envs([COMMAND_TIMEOUT]).process_group(0), "");
     let shown = format!("{}\n{}", text(&output.stdout), text(&output.stderr));
-    assert_eq!((output.status.code(), output.status.signal()), (Some(0), None), "{shown}");
+    assert_eq!(output.status.code(), Some(0), "{shown}");
     assert!(shown.contains("worker A: guarded write refused, exit code 12"), "{shown}");
     assert!(shown.contains("of lock `demo/report` is stale"), "{shown}");
     assert!(shown.contains("exit code 76"), "{shown}");
@@ -420,16 +407,16 @@ fn a_free_lock_can_be_taken_in_any_mode() {
 #[test]
 fn an_operator_takes_a_lock_away_and_the_events_say_why() {
     let server = Server::start();
-    let mut job = server.lock(&["l"], "echo $TENURE_TOKEN > token; exec sleep 60").spawn().unwrap();
+    let mut job = server.spawn(&["l", "--ttl", "1h"], "echo $TENURE_TOKEN > token; exec sleep 600");
     let token = server.await_file("token");
     let take = |token: &str| {
         let args = ["lock", "l", "--force-release", "--token", token, "--reason", "its machine burns"];
         server.tenure(&args).output().unwrap().status.code()
     };
     assert_eq!((take("1"), take(&token)), (Some(12), Some(0)));
-    assert_eq!(job.wait().unwrap().code(), Some(76), "the lock was lost while the command ran");
+    assert_eq!(job.wait(), Some(76), "the lock was lost while the command ran");
     let shown = server.tenure(&["lock", "l", "--show", "-o", "json"]).output().unwrap();
-    let shown: serde_json::Value = serde_json::from_slice(&shown.stdout).unwrap();
+    let shown: Value = serde_json::from_slice(&shown.stdout).unwrap();
     let shown = &shown["lock"];
     let kinds: Vec<_> = shown["events"].as_array().unwrap().iter().map(|event| event["kind"].clone()).collect();
     assert_eq!(kinds, ["granted", "force-released"], "{shown}");
@@ -441,13 +428,28 @@ fn an_operator_takes_a_lock_away_and_the_events_say_why() {
 fn a_command_is_killed_even_if_its_warning_cannot_be_printed() {
     let mut server = Server::start();
     // The command and its child ignore the warning.
-    let job = "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > grandchild; while :; do sleep 0.1; done' & wait; while :; do sleep 0.1; done";
+    let job = "trap '' TERM; sh -c 'trap \"\" TERM; echo $$ > grandchild; exec sleep 600' & exec sleep 600";
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
-    let mut lock = server.lock(&["pipe", "--ttl", "1s"], job).stderr(writer).spawn().unwrap();
+    let mut lock = server.lock(&["pipe", "--ttl", SHORT_TTL], job);
+    let mut lock = Process::start_with(lock.envs([DEFAULT_TIMEOUT]), |it| it.stderr(writer));
     let grandchild = server.await_file("grandchild");
     server.kill();
-    wait_for("the end of the supervisor", || lock.try_wait().unwrap().is_some());
-    assert_eq!(lock.wait().unwrap().code(), Some(76));
-    wait_for("the end of what the command started", || gone(&grandchild));
+    assert_eq!(lock.wait(), Some(76));
+    wait_for("the end of what the command started", || !lives(&grandchild));
+}
+
+/// A release that gets lost would block the lock for its whole TTL.
+#[test]
+fn a_longer_command_timeout_gives_the_release_more_time() {
+    let server = Server::start();
+    let mut job = server.spawn(&["l", "--ttl", "1h"], "echo x > up; exec sleep 600");
+    server.await_file("up");
+    server.0.freeze();
+    job.signal(Signal::TERM);
+    // This delay is the fault. With the default timeout, the program would give up after 0.9 s.
+    std::thread::sleep(Duration::from_millis(1_200));
+    server.0.thaw();
+    assert_eq!(job.wait(), Some(143));
+    assert_eq!(server.info()["holder_count"], "0");
 }

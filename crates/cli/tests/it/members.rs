@@ -4,24 +4,27 @@
 use std::io::Write as _;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
-use std::time::Duration;
 
-use crate::common::{Server, free_address, http, json, ok, tenure, wait_for};
+use crate::common::{LIMIT, STABLE_LEADER, Server, free_address, http, json, ok, tenure, wait_for};
 use serde_json::{Value, json};
-
-const LIMIT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Member {
     pub(crate) name: String,
     pub(crate) peer: String,
     pub(crate) server: Server,
+    /// The flag for the election timeout, which every start gets.
+    election: &'static str,
 }
 
 impl Member {
     /// Starts a member with its usual flags and `more`, without waiting for it.
     fn begin(name: &str, peer: &str, more: &[&str]) -> Self {
-        let server = Server::begin(&[&["--name", name, "--peer-listen", peer], more].concat());
-        Self { name: name.to_owned(), peer: peer.to_owned(), server }
+        Self::begin_with(STABLE_LEADER, name, peer, more)
+    }
+
+    fn begin_with(election: &'static str, name: &str, peer: &str, more: &[&str]) -> Self {
+        let server = Server::begin(&[&["--name", name, "--peer-listen", peer, election], more].concat());
+        Self { name: name.to_owned(), peer: peer.to_owned(), server, election }
     }
 
     /// Starts the member from the command that `tenure member add` printed, with another port for
@@ -43,19 +46,37 @@ impl Member {
 
     pub(crate) fn begin_again(&mut self, more: &[&str]) {
         let (name, peer) = (self.name.clone(), self.peer.clone());
-        self.server.begin_again(&[&["--name", &name, "--peer-listen", &peer], more].concat());
+        self.server.begin_again(&[&["--name", &name, "--peer-listen", &peer, self.election], more].concat());
     }
 }
 
-/// Three members that are started together, and the value of their `--cluster` flag.
-pub(crate) fn three() -> (Vec<Member>, String) {
-    let named: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
-    let cluster: Vec<String> = named.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
-    let cluster = cluster.join(",");
-    let mut members: Vec<Member> =
-        named.iter().map(|(name, peer)| Member::begin(name, peer, &["--cluster", &cluster])).collect();
+/// The default. The first election comes sooner than with [`STABLE_LEADER`], but others may follow.
+const QUICK_ELECTION: &str = "--election-timeout=1s";
+
+/// Starts three members with their own flags, without waiting for them. Also returns the value of
+/// their `--cluster` flag.
+fn begin_three<'a>(election: &'static str, flags: impl Fn(usize) -> Vec<&'a str>) -> (Vec<Member>, String) {
+    let peers = [(); 3].map(|()| free_address());
+    let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
+    let begin = |n: usize| {
+        Member::begin_with(election, &format!("n{n}"), &peers[n], &[&["--cluster", &cluster][..], &flags(n)].concat())
+    };
+    ((0..3).map(begin).collect(), cluster)
+}
+
+fn ready((mut members, cluster): (Vec<Member>, String)) -> (Vec<Member>, String) {
     members.iter_mut().for_each(|member| member.server.await_ready());
     (members, cluster)
+}
+
+/// Three ready members with the default election timeout, and the value of their `--cluster` flag.
+pub(crate) fn three() -> (Vec<Member>, String) {
+    ready(begin_three(QUICK_ELECTION, |_| Vec::new()))
+}
+
+/// The same with [`STABLE_LEADER`] and `flags`.
+pub(crate) fn stable_three(flags: &[&str]) -> (Vec<Member>, String) {
+    ready(begin_three(STABLE_LEADER, |_| flags.to_vec()))
 }
 
 /// The members that `endpoint` lists, as `name role`, sorted by name.
@@ -73,17 +94,18 @@ fn roles(endpoint: &str) -> String {
 }
 
 fn wait_for_roles(endpoint: &str, expected: &str) {
-    let mut last = String::new();
-    wait_for(expected, LIMIT, || {
-        last = roles(endpoint);
-        last == expected
-    });
+    wait_for(expected, || roles(endpoint) == expected);
 }
 
+/// Waits until `endpoint` knows a leader, and returns its name.
 fn leader(endpoint: &str) -> String {
-    let list = json(endpoint, &["member", "list"])["members"].clone();
-    let leader = list.as_array().unwrap().iter().find(|m| m["leader"] == true);
-    leader.map_or(String::new(), |m| m["name"].as_str().unwrap().to_owned())
+    let mut leader = None;
+    wait_for("a leader", || {
+        let list = json(endpoint, &["member", "list"])["members"].clone();
+        leader = list.as_array().unwrap().iter().find(|m| m["leader"] == true).cloned();
+        leader.is_some()
+    });
+    leader.unwrap()["name"].as_str().unwrap().to_owned()
 }
 
 #[test]
@@ -109,11 +131,13 @@ fn no_second_cluster_is_founded_beside_the_first() {
 
 /// An operator tries to remove a healthy member while another one is down.
 fn only_the_lost_one_is_removed(lose: impl FnOnce(&mut Server)) {
-    let (mut members, _) = three();
+    let (mut members, _) = stable_three(&[]);
     let endpoint = members[0].address().to_owned();
     ok(&endpoint, &["put", "k", "v"]);
     lose(&mut members[2].server);
-    wait_for("the loss to be noticed", LIMIT, || tenure(&endpoint, &["status"]).out.contains("n2 is down"));
+    wait_for("the loss to be noticed", || tenure(&endpoint, &["status"]).out.contains("n2 is down"));
+    // The lost member may have been the leader.
+    members[0].server.await_ready();
     let output = tenure(&endpoint, &["member", "remove", "n1"]);
     assert!(output.code == 64 && output.err.contains("replace or remove n2"), "{}", output.err);
     ok(&endpoint, &["put", "k", "w"]);
@@ -133,7 +157,7 @@ fn a_frozen_member_counts_as_down() {
 
 /// Three members, the leader first.
 fn leader_first() -> Vec<Member> {
-    let (mut members, _) = three();
+    let (mut members, _) = stable_three(&["--bcrypt-cost=4"]);
     ok(members[0].address(), &["put", "k", "v"]);
     let leader = leader(members[0].address());
     members.sort_by_key(|member| member.name != leader);
@@ -156,6 +180,7 @@ fn a_member_that_has_not_heard_of_access_control_accepts_a_login() {
     let token = login["token"].as_str().unwrap_or_else(|| panic!("{login}"));
     // The request is there when the member wakes up, before it has applied anything.
     let mut stream = TcpStream::connect(late.address()).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     let head = format!("host: {}\r\nconnection: close\r\nauthorization: Bearer {token}", late.address());
     write!(stream, "GET /v1/kv/k HTTP/1.1\r\n{head}\r\n\r\n").unwrap();
     late.server.thaw();
@@ -172,8 +197,8 @@ fn a_follower_knows_the_leases_and_moves_the_leader() {
     let is_known =
         |it: &Value| (400_000..=600_000).contains(&it["remaining_ms"].as_str().unwrap().parse::<u64>().unwrap());
     // If the leader needs more than two seconds, the time is left out.
-    wait_for("the lease", LIMIT, || is_known(&json(follower, &["call", "locks"])["locks"][0]["holders"][0]));
-    wait_for("the lease", LIMIT, || is_known(&json(follower, &["call", "sessions"])["sessions"][0]));
+    wait_for("the lease", || is_known(&json(follower, &["call", "locks"])["locks"][0]["holders"][0]));
+    wait_for("the lease", || is_known(&json(follower, &["call", "sessions"])["sessions"][0]));
     for heir in [&members[2], &members[1]] {
         assert_eq!(ok(follower, &["member", "move-leader", &heir.name]), format!("{} leads\n", heir.name));
     }
@@ -181,7 +206,7 @@ fn a_follower_knows_the_leases_and_moves_the_leader() {
 
 #[test]
 fn three_start_together_and_say_when_they_have_no_majority() {
-    let (mut members, cluster) = three();
+    let (mut members, cluster) = stable_three(&[]);
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();
     ok(&endpoints[0], &["put", "k", "v"]);
     for endpoint in &endpoints {
@@ -190,12 +215,11 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     }
     // One endpoint is enough to see all of them.
     let mut output = String::new();
-    wait_for("a healthy cluster", LIMIT, || {
+    wait_for("a healthy cluster", || {
         output = ok(&endpoints[1], &["status"]);
-        output.contains(": healthy, 3 of 3 voters are up; ")
+        let rows = |word: &str| output.lines().filter(|line| line.contains(word)).count();
+        output.contains(": healthy, 3 of 3 voters are up; ") && (rows(" leader  up "), rows(" voter   up ")) == (1, 2)
     });
-    let rows = |word: &str| output.lines().filter(|line| line.contains(word)).count();
-    assert_eq!((rows(" leader  up "), rows(" voter   up ")), (1, 2), "{output}");
     assert!(output.lines().all(|line| line.len() <= 80), "{output}");
     let status = json(&endpoints[2], &["status"]);
     assert_eq!(status.as_array().unwrap().len(), 3, "{status}");
@@ -206,7 +230,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
 
     members[1].server.kill();
     members[2].server.kill();
-    wait_for("the loss to be noticed", LIMIT, || tenure(&endpoints[0], &["status"]).code == 69);
+    wait_for("the loss to be noticed", || tenure(&endpoints[0], &["status"]).code == 69);
     let output = tenure(&endpoints[0], &["status"]);
     assert!(output.err.contains("start n1 and n2 again, with the same flags and folder"), "{}", output.err);
     let output = output.out;
@@ -232,7 +256,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
 
 #[test]
 fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
-    let (mut members, cluster) = three();
+    let (mut members, cluster) = stable_three(&[]);
     let endpoints: Vec<String> = members.iter().map(|m| m.address().to_owned()).collect();
     let all = endpoints.join(",");
     ok(&all, &["schedule", "put", "s", "@every 1s", "q", "x"]);
@@ -240,16 +264,17 @@ fn no_tick_of_a_schedule_comes_twice_when_the_leader_changes() {
         json(&all, &["schedule", "list", "s"])["schedules"][0]["enqueued"].as_str().unwrap().parse().unwrap()
     };
     for round in 1..=4 {
-        wait_for("the next tick", LIMIT, || enqueued() >= round);
-        let heir = ["n0", "n1", "n2"].into_iter().find(|name| *name != leader(&endpoints[0])).unwrap();
+        wait_for("the next tick", || enqueued() >= round);
+        let heir = if leader(&endpoints[0]) == "n0" { "n1" } else { "n0" };
         ok(&all, &["member", "move-leader", heir]);
     }
     // The leader dies, and the next one continues.
     let led = leader(&endpoints[0]);
     let dead = members.iter().position(|member| member.name == led).unwrap();
     members[dead].server.kill();
+    members.iter_mut().filter(|member| member.name != led).for_each(|member| member.server.await_ready());
     let before = enqueued();
-    wait_for("ticks of the next leader", LIMIT, || enqueued() >= before + 2);
+    wait_for("ticks of the next leader", || enqueued() >= before + 2);
     members[dead].begin_again(&["--cluster", &cluster]);
     members[dead].server.await_ready();
     ok(&all, &["call", "schedules:pause", r#"{"name":"s"}"#]);
@@ -293,8 +318,8 @@ fn one_grows_to_three_and_shrinks_again() {
     let promote = ["call", "members:promote", promotion.split('\'').next().unwrap()];
     let mut learner = Member::of_line(&output);
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter, n3 learner");
-    wait_for("the learner to register", LIMIT, || {
-        let list = json(&endpoint, &["member", "list"])["members"].clone();
+    wait_for("the learner to register", || {
+        let list = json(others[0].address(), &["member", "list"])["members"].clone();
         list.as_array().unwrap().iter().any(|m| m["name"] == "n3" && m["started"] == true)
     });
     ok(others[0].address(), &promote);
@@ -310,7 +335,7 @@ fn one_grows_to_three_and_shrinks_again() {
     let gone = leader(&endpoint);
     let stays = if gone == "n0" { others[0].address() } else { &endpoint };
     ok(stays, &["member", "remove", &gone]);
-    wait_for("another to lead", LIMIT, || !["", &gone].contains(&leader(stays).as_str()));
+    wait_for("another to lead", || leader(stays) != gone);
     ok(stays, &["put", "k", "w"]);
 }
 
@@ -338,7 +363,7 @@ fn a_mistyped_address_costs_no_majority() {
     wait_for_roles(&endpoint, "n0 voter, n1 voter");
     let both = format!("{endpoint},{}", new.address());
     ok(&both, &["put", "a", "1"]);
-    wait_for("the address to be corrected", LIMIT, || peer_of(&endpoint, "n1") == right);
+    wait_for("the address to be corrected", || peer_of(&endpoint, "n1") == right);
     ok(&both, &["put", "a", "2"]);
 
     // It restarts with the flags of its first start, but on another port.
@@ -346,7 +371,7 @@ fn a_mistyped_address_costs_no_majority() {
     new.peer = free_address();
     new.begin_again(&["--join", &token]);
     new.server.await_ready();
-    wait_for("the move to be noticed", LIMIT, || peer_of(&endpoint, "n1") == new.peer);
+    wait_for("the move to be noticed", || peer_of(&endpoint, "n1") == new.peer);
     ok(&both, &["put", "a", "3"]);
 
     // A typo does not change the address of a running member.
@@ -406,7 +431,8 @@ fn who_cannot_listen_for_members_adds_none() {
     let cure = "so nothing was changed: restart it with --peer-listen HOST:PORT";
     assert!(output.code == 64 && output.err.contains(cure), "{}", output.err);
     assert_eq!(roles(first.address()), "n0 voter");
-    drop(other);
+    // Closing it would not be enough: a process that another test is starting may have a copy.
+    rustix::net::shutdown(&other, rustix::net::Shutdown::Both).unwrap();
     assert_eq!(add().code, 0);
 }
 
@@ -420,8 +446,8 @@ fn two_of_three_serve_everything_and_name_the_missing_member() {
         "waiting for a majority: 1 of 3 members are here, 2 are needed; no connection with n1 at {} (",
         named[1].1
     );
-    wait_for("the log to name the missing member", LIMIT, || first.server.log().contains(&waits));
-    assert!(first.server.log().contains("connection refused"), "{}", first.server.log());
+    first.server.await_log(&waits);
+    first.server.await_log("connection refused");
     let mut second = begin(1);
     first.server.await_ready();
     second.server.await_ready();
@@ -440,16 +466,11 @@ const ALL: &str = "1000000GiB";
 
 #[test]
 fn a_full_follower_passes_requests_on() {
-    let named: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
-    let cluster = named.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let reserve = |n: usize| if n == 0 { ALL } else { "64MiB" };
-    let flags = |n: usize| ["--cluster", &cluster, "--disk-reserve", reserve(n)].map(str::to_owned);
-    let mut members: Vec<Member> =
-        (0..3).map(|n| Member::begin(&named[n].0, &named[n].1, &flags(n).each_ref().map(String::as_str))).collect();
-    members.iter_mut().for_each(|member| member.server.await_ready());
+    let (members, _) =
+        ready(begin_three(STABLE_LEADER, |n| vec!["--disk-reserve", if n == 0 { ALL } else { "64MiB" }]));
     let full = members[0].address().to_owned();
     // A leader without space hands over to a member that has some.
-    wait_for("another to lead", LIMIT, || !["", "n0"].contains(&leader(&full).as_str()));
+    wait_for("another to lead", || leader(&full) != "n0");
     ok(&full, &["put", "a", "1"]);
     ok(&full, &["lock", "l", "--", "true"]);
     let output = ok(&full, &["status"]);
@@ -464,11 +485,13 @@ fn members_change_on_full_disks() {
     let (mut members, cluster) = three();
     for member in &mut members {
         member.server.stop();
+        member.election = STABLE_LEADER;
     }
     let flags = ["--cluster", &cluster, "--disk-reserve", ALL];
     members.iter_mut().for_each(|member| member.begin_again(&flags));
     members.iter_mut().for_each(|member| member.server.await_ready());
     members[2].server.kill();
+    members[..2].iter_mut().for_each(|member| member.server.await_ready());
     let endpoints = format!("{},{}", members[0].address(), members[1].address());
     let refused = tenure(&endpoints, &["put", "a", "1"]);
     assert_eq!(refused.code, 18, "{}", refused.err);
@@ -478,22 +501,23 @@ fn members_change_on_full_disks() {
     new.server.await_ready();
     ok(&endpoints, &["member", "remove", "n1"]);
     // The only member with free space becomes the leader, and accepts writes.
-    wait_for("the member with free space to lead", LIMIT, || leader(members[0].address()) == "n3");
+    wait_for("the member with free space to lead", || leader(members[0].address()) == "n3");
     ok(&endpoints.replace(&format!(",{}", members[1].address()), ""), &["put", "a", "1"]);
 }
 
 #[test]
 fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
-    let (mut members, cluster) = three();
+    let (mut members, cluster) = stable_three(&[]);
     let endpoint = members[0].address().to_owned();
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
     // All members must have registered their folders, because otherwise a wrong folder is not
     // detected.
-    wait_for("all to have registered", LIMIT, || {
+    wait_for("all to have registered", || {
         let list = json(&endpoint, &["member", "list"])["members"].clone();
         list.as_array().unwrap().iter().all(|m| m["started"] == true)
     });
     members[2].server.kill();
+    members[0].server.await_ready();
     let peer = members[2].peer.clone();
     ok(&endpoint, &["put", "k", "v"]);
     let added = json(&endpoint, &["member", "replace", "n2", "n3", "--peer", &peer]);
@@ -536,13 +560,14 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
         code == 1 && log.contains(cure) && log.contains("tenure member replace n1 NEW-NAME --peer"),
         "{code}: {log}"
     );
+    members[0].server.await_ready();
     assert_eq!(ok(&endpoint, &["get", "k"]), "v");
 }
 
 /// A member without the others still answers stale reads, and reports how old the data may be.
 #[test]
 fn a_stale_read_reports_its_age() {
-    let (mut members, _) = three();
+    let (mut members, _) = stable_three(&[]);
     let mut alone = members.pop().unwrap();
     ok(alone.address(), &["put", "k", "1"]);
     assert_eq!(ok(alone.address(), &["get", "k"]), "1");
@@ -557,12 +582,15 @@ fn a_stale_read_reports_its_age() {
         );
         answer["header"]["stale_ms"].as_str().unwrap().parse::<u64>().unwrap()
     };
-    assert!(age() < 5_000, "the last message of the leader is recent");
+    wait_for("a recent message of the leader", || age() < 1_000);
     members.iter_mut().for_each(|member| member.server.kill());
+    wait_for("their last messages to be read", || {
+        let list = json(alone.address(), &["member", "list"])["members"].clone();
+        list.as_array().unwrap().iter().filter(|m| m["connected"] == true).count() == 1
+    });
     let killed = std::time::Instant::now();
-    wait_for("the majority to be missed", LIMIT, || tenure(alone.address(), &["get", "k"]).code == 69);
-    // The age is an upper bound, which grows with the clock while no other member answers. Their
-    // last messages may have been read slightly after they ended.
+    wait_for("the majority to be missed", || tenure(alone.address(), &["get", "k"]).code == 69);
+    // The age is an upper bound, which grows with the clock while no other member answers.
     let elapsed = u64::try_from(killed.elapsed().as_millis()).unwrap();
     let (first, second) = (age(), age());
     assert!(first + 500 >= elapsed && second >= first, "{first} and {second} ms, {elapsed} ms after the others ended");
@@ -578,9 +606,7 @@ fn a_stale_read_reports_its_age() {
     // was committed.
     alone.server.kill();
     alone.begin_again(&[]);
-    wait_for("a stale answer", LIMIT, || {
-        tenure(alone.address(), &["get", "k", "--stale"]).err.contains(", of unknown age\n")
-    });
+    wait_for("a stale answer", || tenure(alone.address(), &["get", "k", "--stale"]).err.contains(", of unknown age\n"));
 }
 
 // How members recognise each other.
@@ -597,24 +623,11 @@ fn speak_tls(endpoint: &str) -> bool {
     list.as_array().unwrap().iter().all(|member| member["encrypted"] == true)
 }
 
-/// Three members that start together, with their own flags.
-fn three_with(flags: impl Fn(usize) -> Vec<String>) -> Vec<Member> {
-    let named: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
-    let cluster = named.iter().map(|(name, peer)| format!("{name}={peer}")).collect::<Vec<_>>().join(",");
-    let begin = |n: usize| {
-        let flags = flags(n);
-        let flags: Vec<&str> = ["--cluster", &cluster].into_iter().chain(flags.iter().map(String::as_str)).collect();
-        Member::begin(&named[n].0, &named[n].1, &flags)
-    };
-    (0..3).map(begin).collect()
-}
-
 #[test]
 fn one_secret_makes_three_members_speak_tls() {
     let folder = tempfile::tempdir().unwrap();
     let secret = secret_in(folder.path());
-    let mut members = three_with(|_| vec!["--cluster-secret-file".to_owned(), secret.clone()]);
-    members.iter_mut().for_each(|member| member.server.await_ready());
+    let (mut members, _) = stable_three(&["--cluster-secret-file", &secret]);
     let endpoint = members[0].address().to_owned();
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
     ok(&endpoint, &["put", "k", "v"]);
@@ -652,26 +665,28 @@ fn one_secret_makes_three_members_speak_tls() {
 fn a_member_restarts_at_another_address() {
     let folder = tempfile::tempdir().unwrap();
     let secret = secret_in(folder.path());
-    let mut members = three_with(|_| vec!["--cluster-secret-file".to_owned(), secret.clone()]);
-    members.iter_mut().for_each(|member| member.server.await_ready());
+    let (mut members, _) = stable_three(&["--cluster-secret-file", &secret]);
     members[0].server.kill();
     members[0].peer = free_address().replace("127.0.0.1", "127.0.0.2");
     members[0].begin_again(&[]);
     members[0].server.await_ready();
     ok(members[0].address(), &["put", "k", "v"]);
-    assert!(ok(members[1].address(), &["status"]).contains(": healthy, 3 of 3 voters are up; "));
+    wait_for("a healthy cluster", || {
+        tenure(members[1].address(), &["status"]).out.contains(": healthy, 3 of 3 voters are up; ")
+    });
 }
 
 /// Members with the secret make new certificates themselves, so expired ones are not a problem.
 #[test]
+#[ignore = "needs libfaketime"]
 fn members_that_were_off_for_years_find_each_other() {
     let folder = tempfile::tempdir().unwrap();
     let secret = secret_in(folder.path());
     let flags = ["--cluster-secret-file", &secret, "--auto-tls"];
-    let mut members = three_with(|_| flags.map(str::to_owned).to_vec());
+    let (mut members, _) = begin_three(QUICK_ELECTION, |_| flags.to_vec());
     let endpoints: Vec<String> = members.iter().map(|member| format!("https://{}", member.address())).collect();
     let trusting = |args: &[&str]| tenure(&endpoints.join(","), &[&["--insecure-skip-tls-verify"], args].concat());
-    wait_for("the first write", LIMIT, || trusting(&["put", "k", "v"]).code == 0);
+    wait_for("the first write", || trusting(&["put", "k", "v"]).code == 0);
     for member in &mut members {
         member.server.stop();
     }
@@ -679,7 +694,7 @@ fn members_that_were_off_for_years_find_each_other() {
         let (name, peer) = (member.name.clone(), member.peer.clone());
         member.server.begin_years_later(&["--name", &name, "--peer-listen", &peer, "--auto-tls"]);
     }
-    wait_for("an answer after eleven years", LIMIT, || trusting(&["get", "k"]).out == "v");
+    wait_for("an answer after eleven years", || trusting(&["get", "k"]).out == "v");
 }
 
 #[test]
@@ -709,12 +724,15 @@ fn members_that_cannot_know_each_other_say_why_and_once() {
         (Some(&secrets[1]), "it has another secret", "it has another secret"),
         (None, "it speaks plain text", "members speak TLS here"),
     ] {
-        let flag = |secret: &String| vec!["--cluster-secret-file".to_owned(), secret.clone()];
-        let members = three_with(|n| if n < 2 { flag(&secrets[0]) } else { third.map_or_else(Vec::new, flag) });
+        let (members, _) = begin_three(QUICK_ELECTION, |n| {
+            let secret = if n < 2 { Some(&secrets[0]) } else { third };
+            secret.map_or_else(Vec::new, |secret| vec!["--cluster-secret-file", secret])
+        });
         members[0].server.await_log(by_it);
         members[2].server.await_log(to_it);
-        // Both ends of each connection log the error, but they do not repeat it.
-        std::thread::sleep(Duration::from_secs(2));
+        // Both ends of each connection log the error, but they do not repeat it. This line comes
+        // after two seconds, in which they have dialled many times.
+        members[2].server.await_log("waiting for a majority");
         for member in &members {
             let log = member.server.log();
             let count = log.lines().filter(|line| line.contains("secret")).count();
@@ -729,7 +747,7 @@ fn members_that_cannot_know_each_other_say_why_and_once() {
         (["--cluster-secret-file", "/nonexistent"], "/nonexistent"),
         (["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2"], "--cluster-secret-file FILE"),
     ] {
-        let everywhere = ["--peer-listen", "0.0.0.0:2380"];
+        let everywhere = ["--peer-listen", &free_address().replace("127.0.0.1", "0.0.0.0")];
         let (code, output) = crate::common::refused(&folder.path().join("x"), &[flags, everywhere].concat());
         assert!(code == 64 && output.contains(why), "{flags:?}: {output}");
     }
@@ -750,8 +768,7 @@ fn certificates_of_an_operator_are_taken_instead_of_a_secret() {
     std::fs::write(path("key"), key.serialize_pem()).unwrap();
     std::fs::set_permissions(path("key"), std::fs::Permissions::from_mode(0o600)).unwrap();
     let flags = ["--peer-cert", &path("cert"), "--peer-key", &path("key"), "--peer-ca", &path("ca")];
-    let mut members = three_with(|_| flags.map(str::to_owned).to_vec());
-    members.iter_mut().for_each(|member| member.server.await_ready());
+    let (members, _) = stable_three(&flags);
     let endpoint = members[0].address().to_owned();
     ok(&endpoint, &["put", "k", "v"]);
     assert!(speak_tls(&endpoint));

@@ -5,10 +5,9 @@ use std::fs;
 use std::io::Read as _;
 use std::net::{TcpListener, TcpStream};
 use std::path::Path;
-use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::process::Command;
 
-use crate::common::{Said, Server, TENURE, ok, tenure, wait_for};
+use crate::common::{COMMAND_TIMEOUT, Said, Server, TENURE, ok, tenure, wait_for};
 use base64::Engine as _;
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::{Value, json};
@@ -87,40 +86,41 @@ fn a_file_and_a_live_server_come_over_with_history_and_leases() {
     }
 }
 
-struct Follower(Child);
-
-impl Drop for Follower {
-    fn drop(&mut self) {
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 /// The lease is renewed in the source for longer than its TTL, and must still exist in the copy.
 #[test]
 fn following_ends_no_lease_and_takes_every_change() {
     let source = Server::start(&[]);
-    etcd(&source, "lease/grant", &json!({ "TTL": "2", "ID": "5" }));
+    let grant = |id: &str| etcd(&source, "lease/grant", &json!({ "TTL": "8", "ID": id }));
+    let renew = || etcd(&source, "lease/keepalive", &json!({ "ID": "5" }));
+    grant("5");
     put(&source, "kept", "v", "5");
     let folder = tempfile::tempdir().unwrap();
     let data = folder.path().join("data");
     let mut follower = Command::new(TENURE);
     follower.args(["migrate", "from-etcd", &source.address, "--follow", "--name", "m", "--data-dir"]).arg(&data);
-    let mut follower = Follower(follower.stderr(Stdio::piped()).stdout(Stdio::null()).spawn().unwrap());
-    for i in 0..50 {
-        etcd(&source, "lease/keepalive", &json!({ "ID": "5" }));
-        put(&source, &format!("k{}", i % 7), &i.to_string(), "0");
-        std::thread::sleep(Duration::from_millis(100));
-    }
-    assert!(!data.exists(), "the folder exists before the switch");
-    kill_process(Pid::from_child(&follower.0), Signal::INT).unwrap();
-    wait_for("the end of the copy", Duration::from_secs(20), || {
-        etcd(&source, "lease/keepalive", &json!({ "ID": "5" }));
-        follower.0.try_wait().unwrap().is_some()
+    let mut follower = Server::begin_by(follower.envs([COMMAND_TIMEOUT]), tempfile::tempdir().unwrap(), "");
+    wait_for("the first copy", || {
+        renew();
+        follower.log().contains("following")
     });
-    let mut output = String::new();
-    follower.0.stderr.take().unwrap().read_to_string(&mut output).unwrap();
-    assert!(follower.0.wait().unwrap().success(), "{output}");
+    // This lease is not renewed, so its end shows that the TTL has passed since the copy.
+    grant("6");
+    for i in 0..50 {
+        renew();
+        put(&source, &format!("k{}", i % 7), &i.to_string(), "0");
+    }
+    wait_for("the TTL to pass", || {
+        renew();
+        etcd(&source, "lease/timetolive", &json!({ "ID": "6" }))["TTL"] == "-1"
+    });
+    assert!(!data.exists(), "the folder exists before the switch");
+    kill_process(Pid::from_raw(follower.id().cast_signed()).unwrap(), Signal::INT).unwrap();
+    wait_for("the end of the copy", || {
+        renew();
+        !follower.is_running()
+    });
+    let (code, output) = follower.await_end();
+    assert_eq!(code, 0, "{output}");
     let there = keys(&source, 0);
     let copy = serve(folder);
     assert_eq!(keys(&copy, 0), there);

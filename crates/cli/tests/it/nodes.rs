@@ -2,13 +2,11 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use serde_json::{Value, json};
 
-use crate::common::{Said, Server, free_address, json, ok, tenure, wait_for};
+use crate::common::{LIMIT, Said, Server, json, ok, tenure, wait_for};
 
-const LIMIT: Duration = Duration::from_secs(60);
 const EPHEMERAL: i32 = 1;
 /// Permissions, scheme and id.
 type Acl<'a> = (i32, &'a str, &'a str);
@@ -45,7 +43,7 @@ impl ZooKeeperClient {
 
     pub(crate) fn connect(address: &str) -> Self {
         let mut client = None;
-        wait_for("a session", LIMIT, || {
+        wait_for("a session", || {
             client = Self::try_connect(address);
             client.is_some()
         });
@@ -92,10 +90,12 @@ impl ZooKeeperClient {
     }
 }
 
-fn start() -> (Server, ZooKeeperClient, String) {
-    let address = free_address();
-    let flags = ["--zookeeper", &address, "--zookeeper-max-session-timeout=10m", "--bcrypt-cost=4"];
-    (Server::start(&flags), ZooKeeperClient::connect(&address), address)
+/// A server, a ZooKeeper client of it, and the address of that port.
+pub(crate) fn start() -> (Server, ZooKeeperClient, String) {
+    let mut server =
+        Server::start(&["--zookeeper=127.0.0.1:0", "--zookeeper-max-session-timeout=10m", "--bcrypt-cost=4"]);
+    let address = server.logged_address("clients of ZooKeeper connect to ");
+    (server, ZooKeeperClient::connect(&address), address)
 }
 
 fn call(server: &Server, name: &str, request: Value) -> Value {
@@ -162,10 +162,10 @@ fn status_and_sessions_show_the_clients_of_zookeeper() {
     let has_row = |row: &str| {
         ok(at, &["status"]).lines().any(|line| line.split_whitespace().collect::<Vec<_>>().join(" ") == row)
     };
-    wait_for("the figures in the status", LIMIT, || has_row(&format!("n0 {address} 1 2 5")));
+    wait_for("the figures in the status", || has_row(&format!("n0 {address} 1 2 5")));
     server.stop();
     server.start_again(&[]);
-    assert!(has_row("n0 no port 0 0 5"), "{}", ok(at, &["status"]));
+    wait_for("the status without the port", || has_row("n0 no port 0 0 5"));
     let unused = Server::start(&[]);
     assert!(!ok(&unused.address, &["status"]).contains("ZOOKEEPER"));
 }

@@ -1,16 +1,16 @@
 //! Work that runs once per key: on the command line, over HTTP and with the Rust client, against a
 //! real server.
 
-use std::process::{Child, Command, Stdio};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
 
-use crate::common::{Said, Server, TENURE, json, ok, tenure, wait_for};
+use crate::common::{COMMAND_TIMEOUT, Said, Server, TENURE, isolated, json, metric, ok, tenure, wait_for};
+use crate::rust_client::{HOUR, SHORT_LEASE, connect, outlives_its_lease, until, within_limit};
+use crate::supervise::{Process, tenure_at};
 use serde_json::{Value, json};
-use tenure_client::{Attempt, Begun, Client, Code, Failure, Fingerprint, OnDeath, RunError, StoredResult};
-
-const LIMIT: Duration = Duration::from_secs(20);
+use tenure_client::{Attempt, Begun, Code, Failure, Fingerprint, OnDeath, RunError, StoredResult};
+use tokio::sync::watch;
 
 /// Runs a shell script under a key.
 fn once(server: &Server, key: &str, flags: &[&str], script: &str) -> Said {
@@ -128,18 +128,11 @@ fn records_are_shown_and_deleted() {
 }
 
 /// Starts `tenure once` and waits until its command is running.
-fn running(server: &Server, words: &[&str]) -> Child {
-    let began = server.folder.path().join("began");
-    let script = format!("echo x > {}; sleep 60", began.display());
-    let child = Command::new(TENURE)
-        .args([&["once"], words, &["--", "sh", "-c", &script]].concat())
-        .env("TENURE_ENDPOINTS", &server.address)
-        .stdout(Stdio::null())
-        .stderr(Stdio::null())
-        .spawn()
-        .unwrap();
-    wait_for("the command", LIMIT, || began.exists());
-    child
+fn running(server: &Server, words: &[&str]) -> Process {
+    let command = ["--", "sh", "-c", "echo began >&2; exec sleep 600"];
+    let process = Process::start(tenure_at(&server.address).arg("once").args(words).args(command));
+    process.await_stderr("began");
+    process
 }
 
 #[test]
@@ -147,14 +140,12 @@ fn work_whose_outcome_is_unknown_is_not_repeated() {
     let server = Server::start(&[]);
     let at = &server.address;
     let again = |key: &str, flags: &[&str]| once(&server, key, &[&["--any-command"], flags].concat(), "echo again");
-    // The command is killed together with its supervisor, as if the machine had failed.
-    let mut dies = running(&server, &["pay", "--ttl", "1s"]);
-    let busy = again("pay", &[]);
+    let _lives = running(&server, &["busy", "--ttl", "1h"]);
+    let busy = again("busy", &[]);
     assert!(busy.code == 14 && busy.err.contains("--wait"), "{busy:?}");
-    dies.kill().unwrap();
-    dies.wait().unwrap();
-    wait_for("the end of the lease", LIMIT, || again("pay", &[]).code != 14);
-    let refused = again("pay", &[]);
+    // The command is killed together with its supervisor, as if the machine had failed.
+    drop(running(&server, &["pay", "--ttl", "1s"]));
+    let refused = again("pay", &["--wait", "1h"]);
     assert!(refused.code == 16 && refused.err.contains("tenure once reconcile pay release"), "{refused:?}");
     assert_eq!(again("pay", &["--on-death", "retry"]).code, 16, "the first run did not allow it");
     assert_eq!(json(at, &["once", "list", "--state", "needs-reconcile"])["records"][0]["key"], "pay");
@@ -189,7 +180,7 @@ fn the_commands_that_decide_work_as_they_are_printed() {
     let words = line.trim_start().strip_prefix("tenure ").unwrap();
     let mut pasted = Command::new("sh");
     pasted.args(["-c", &format!("{TENURE} {words}")]);
-    let done = pasted.env("TENURE_ENDPOINTS", at).env("TENURE_CONTEXTS", "/dev/null").status().unwrap();
+    let done = isolated(&mut pasted).env("TENURE_ENDPOINTS", at).envs([COMMAND_TIMEOUT]).status().unwrap();
     assert!(done.success(), "{line}");
     let shown = json(at, &[&["--namespace", "team", "once", "get"], &record[..]].concat());
     assert_eq!(shown["record"]["state"], "completed", "{shown}");
@@ -199,36 +190,18 @@ fn the_commands_that_decide_work_as_they_are_printed() {
 fn a_caller_that_hangs_up_while_it_waits_is_granted_nothing() {
     use std::io::Write as _;
     let server = Server::start(&[]);
-    let (_, begun) = post(&server, "begin", &json!({ "key": "k" }));
-    let waiters = || {
-        let metrics = server.get("/metrics").body;
-        let line = metrics.lines().find(|line| line.starts_with("tenure_lock_waiters")).map(str::to_owned);
-        line.and_then(|line| line.rsplit(' ').next()?.parse::<u64>().ok()).unwrap_or_else(|| panic!("{metrics}"))
-    };
+    let (_, begun) = post(&server, "begin", &json!({ "key": "k", "attempt_ttl_ms": 3_600_000 }));
+    let waiters = || metric(&server.address, "tenure_lock_waiters ") as u64;
     let mut gone = std::net::TcpStream::connect(&server.address).unwrap();
     let body = r#"{"key":"k","wait_ms":"600000"}"#;
     write!(gone, "POST /v1/idempotency:begin HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n{body}", body.len())
         .unwrap();
     // The second caller is a process that is killed while it waits.
-    let wait = || {
-        Command::new(TENURE)
-            .args(["once", "k", "--any-command", "--wait", "10m", "--", "true"])
-            .env("TENURE_ENDPOINTS", &server.address)
-            .spawn()
-            .unwrap()
-    };
-    let mut killed = wait();
-    wait_for("two waiters", Duration::from_secs(60), || {
-        // On a busy machine it may give up, because it has only a short time to find a server.
-        if killed.try_wait().unwrap().is_some() {
-            killed = wait();
-        }
-        waiters() == 2
-    });
-    drop(gone);
-    killed.kill().unwrap();
-    killed.wait().unwrap();
-    wait_for("the end of their waits", LIMIT, || waiters() == 0);
+    let killed =
+        Process::start(tenure_at(&server.address).args(["once", "k", "--any-command", "--wait", "1h", "true"]));
+    wait_for("two waiters", || waiters() == 2);
+    drop((gone, killed));
+    wait_for("the end of their waits", || waiters() == 0);
     let (status, _) =
         post(&server, "fail", &json!({ "key": "k", "attempt": begun["granted"]["attempt"], "nothing_ran": true }));
     assert_eq!(status, 200);
@@ -240,7 +213,7 @@ fn a_caller_that_hangs_up_while_it_waits_is_granted_nothing() {
 #[test]
 fn bad_input_over_http_is_refused() {
     let server = Server::start(&[]);
-    let (status, granted) = post(&server, "begin", &json!({"scope": "s", "key": "a/b"}));
+    let (status, granted) = post(&server, "begin", &json!({"scope": "s", "key": "a/b", "attempt_ttl_ms": 3_600_000}));
     assert_eq!((status, &granted["granted"]["attempt_no"]), (200, &json!(1)), "{granted}");
     assert!(granted["warning"].as_str().is_some_and(|warning| !warning.is_empty()), "the key is easy to guess");
     let attempt = granted["granted"]["attempt"].clone();
@@ -298,24 +271,28 @@ fn bad_input_over_http_is_refused() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_library_runs_work_once() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let orders = client.idempotent("orders").fingerprint(Fingerprint::of("3 apples")).wait(LIMIT);
+    let client = connect(&server);
+    let orders = client.idempotent("orders").fingerprint(Fingerprint::of("3 apples")).wait(HOUR);
     let ran = Arc::new(AtomicU64::new(0));
+    let (all_wait, may_finish) = watch::channel(false);
     let runs = (0..50).map(|_| {
-        let (orders, ran) = (orders.clone(), ran.clone());
+        let (orders, ran, mut may_finish) = (orders.clone(), ran.clone(), may_finish.clone());
         tokio::spawn(async move {
             let work = |attempt: Attempt| async move {
                 ran.fetch_add(1, Ordering::SeqCst);
                 attempt.checkpoint("charged", "ch_1").await?;
-                tokio::time::sleep(Duration::from_millis(200)).await;
+                may_finish.wait_for(|may| *may).await.unwrap();
                 Ok::<_, Failure>(StoredResult::new("receipt").status(201))
             };
             orders.run("order-1", work).await.unwrap()
         })
     });
+    let runs: Vec<_> = runs.collect();
+    until("all others wait", async || metric(&server.address, "tenure_lock_waiters ") >= 49.0).await;
+    all_wait.send_replace(true);
     let mut fresh = 0;
-    for run in runs.collect::<Vec<_>>() {
-        let ran = run.await.unwrap();
+    for run in runs {
+        let ran = within_limit(run).await.unwrap();
         assert_eq!((ran.result.status, &ran.result.body[..], ran.failed), (201, &b"receipt"[..], false));
         fresh += u64::from(!ran.replayed);
     }
@@ -333,29 +310,21 @@ async fn the_library_runs_work_once() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_retryable_failure_frees_the_key_and_heartbeats_keep_a_long_attempt() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let short = client.idempotent("orders").attempt_ttl(Duration::from_secs(1));
+    let client = connect(&server);
+    let short = client.idempotent("orders").attempt_ttl(SHORT_LEASE);
     let failed = short.run("long", |_| async { Err(Failure::Retryable("no paper".into())) }).await;
     assert!(matches!(&failed, Err(RunError::Work(error)) if error.to_string() == "no paper"), "{failed:?}");
-    let long = tokio::spawn({
-        let short = short.clone();
-        async move {
-            let work = |attempt: Attempt| async move {
-                tokio::time::sleep(Duration::from_millis(2_500)).await;
-                Ok::<_, Failure>(StoredResult::new(attempt.number().to_string()))
-            };
-            short.run("long", work).await
-        }
+    let long = short.run("long", async |attempt: Attempt| {
+        outlives_its_lease(&short, "long").await;
+        Ok(StoredResult::new(attempt.number().to_string()))
     });
-    tokio::time::sleep(Duration::from_millis(1_800)).await;
-    assert!(matches!(short.begin("long").await.unwrap(), Begun::InFlight(_)), "heartbeats extend the lease");
-    assert_eq!(&long.await.unwrap().unwrap().result.body[..], b"2");
+    assert_eq!(&long.await.unwrap().result.body[..], b"2");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attempt_with_an_unknown_outcome_is_replaced_only_if_both_callers_allow_it() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let asks = client.idempotent("orders");
     let repeats = asks.clone().on_death(OnDeath::Retry);
     let Begun::Granted(old) = repeats.begin("left").await.unwrap() else { panic!("the key is new") };

@@ -2,16 +2,15 @@
 
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tenure_machine::MemberId;
 use tenure_replica::{Hello, PeerRefusal};
 
-use crate::common::{ok, tenure, wait_for};
-use crate::members::{Member, three};
+use crate::common::{LIMIT, assert_fast, ok, tenure, wait_for};
+use crate::members::{Member, stable_three};
 
 const HELLO: u8 = 1;
 const WELCOME: u8 = 2;
@@ -29,17 +28,26 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
     [&length[..], &crc32c(&[&[kind], body].concat()).to_le_bytes(), &[kind], body].concat()
 }
 
-/// Sends a hello to a member, and returns the kind and the body of its answer.
-fn knock(member: &Member, hello: &Hello) -> (TcpStream, u8, Vec<u8>) {
-    let mut stream = TcpStream::connect(&member.peer).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
-    stream.write_all(b"TNRP\x01\0\0\0").unwrap();
-    stream.write_all(&frame(HELLO, &hello.encode())).unwrap();
-    let mut head = [0; 9];
-    stream.read_exact(&mut head).unwrap();
-    let mut body = vec![0; u32::from_le_bytes(*head.first_chunk().unwrap()) as usize];
-    stream.read_exact(&mut body).unwrap();
-    (stream, head[8], body)
+/// Sends a hello and `more` to a member, and returns the kind and the body of its response.
+fn knock(member: &Member, hello: &Hello, more: &[u8]) -> (TcpStream, u8, Vec<u8>) {
+    let bytes = [b"TNRP\x01\0\0\0", &frame(HELLO, &hello.encode())[..], more].concat();
+    let attempt = || -> std::io::Result<_> {
+        let mut stream = TcpStream::connect(&member.peer)?;
+        stream.set_read_timeout(Some(LIMIT))?;
+        stream.write_all(&bytes)?;
+        let mut head = [0; 9];
+        stream.read_exact(&mut head)?;
+        let mut body = vec![0; u32::from_le_bytes(*head.first_chunk().unwrap()) as usize];
+        stream.read_exact(&mut body)?;
+        Ok((stream, head[8], body))
+    };
+    // A member closes a connection that is silent for a second, as this one is if the test stalls.
+    let mut response = None;
+    wait_for("a response to the hello", || {
+        response = attempt().ok();
+        response.is_some()
+    });
+    response.unwrap()
 }
 
 fn number(out: &mut Vec<u8>, mut n: u64) {
@@ -66,7 +74,7 @@ fn number_of(value: &Value) -> u64 {
 
 #[test]
 fn no_message_ends_a_member() {
-    let (mut members, _) = three();
+    let (mut members, _) = stable_three(&[]);
     let list: Value = serde_json::from_str(&members[0].server.get("/v1/members").body).unwrap();
     let ids = ["n0", "n1", "n2"].map(|name| {
         let member = list["members"].as_array().unwrap().iter().find(|member| member["name"] == name).unwrap();
@@ -91,7 +99,7 @@ fn no_message_ends_a_member() {
         ..Hello::default()
     };
     for member in &members {
-        let (mut stream, kind, body) = knock(member, &stranger);
+        let (mut stream, kind, body) = knock(member, &stranger, &[]);
         assert_eq!(kind, REFUSED);
         assert!(PeerRefusal::decode(&body).unwrap().why.contains("is not a member of this cluster"));
         // It has hung up, or will.
@@ -117,21 +125,19 @@ fn no_message_ends_a_member() {
     };
     for at in [0, 2] {
         for lie in lies(ids[at]) {
-            let (mut stream, kind, body) = knock(&members[at], &liar);
+            // The lie comes with the hello, because the real member soon takes its connection back.
+            let (mut stream, kind, body) = knock(&members[at], &liar, &lie);
             assert_eq!(kind, WELCOME, "{:?}", PeerRefusal::decode(&body));
-            stream.write_all(&lie).unwrap();
             // The member closes or resets the connection.
             let _ = stream.read(&mut [0; 1]);
         }
     }
     for (n, member) in members.iter_mut().enumerate() {
         assert!(member.server.is_running(), "{} ended: {}", member.name, member.server.log());
-        wait_for("a write", Duration::from_secs(20), || {
-            tenure(member.address(), &["put", &format!("k{n}"), "v"]).code == 0
-        });
+        wait_for("a write", || tenure(member.address(), &["put", &format!("k{n}"), "v"]).code == 0);
     }
     members[0].server.await_log("sent an impossible message: its term is not possible");
-    wait_for("the metric", Duration::from_secs(10), || {
+    wait_for("the metric", || {
         let metrics = members[0].server.get("/metrics").body;
         // After an election, the lies of the old term are ignored and not counted.
         let total = metrics.lines().find_map(|line| line.strip_prefix("tenure_peer_messages_impossible_total "));
@@ -139,15 +145,15 @@ fn no_message_ends_a_member() {
     });
 }
 
-/// Holds silent connections, and reopens them as soon as they are closed.
-fn hold(peer: &str, count: usize, on: &AtomicBool) {
+/// Holds silent connections, and reopens them as soon as they are closed, until `on` is dropped.
+fn hold(peer: &str, count: usize, on: &Weak<()>) {
     let connect = || {
         let stream = TcpStream::connect(peer).ok()?;
         stream.set_nonblocking(true).ok()?;
         Some(stream)
     };
     let mut held: Vec<Option<TcpStream>> = (0..count).map(|_| connect()).collect();
-    while on.load(Ordering::Relaxed) {
+    while on.strong_count() > 0 {
         for slot in &mut held {
             let is_open = slot.as_mut().is_some_and(|stream| {
                 stream.read(&mut [0; 1]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
@@ -156,32 +162,32 @@ fn hold(peer: &str, count: usize, on: &AtomicBool) {
                 *slot = connect();
             }
         }
-        std::thread::sleep(Duration::from_millis(5));
+        std::thread::sleep(Duration::from_millis(20));
     }
 }
 
 #[test]
 fn silent_connections_keep_no_member_out() {
-    let (mut members, cluster) = three();
-    let on = Arc::new(AtomicBool::new(true));
+    let (mut members, cluster) = stable_three(&[]);
+    let on = Arc::new(());
     let strangers: Vec<_> = members
         .iter()
         .map(|member| {
-            let (peer, on) = (member.peer.clone(), on.clone());
+            let (peer, on) = (member.peer.clone(), Arc::downgrade(&on));
             std::thread::spawn(move || hold(&peer, 160, &on))
         })
         .collect();
     let address = members[0].address().to_owned();
-    wait_for("the strangers", Duration::from_secs(20), || members[0].server.open_files() > 160);
+    wait_for("the strangers", || members[0].server.open_files() > 160);
     for at in [2, 1] {
         members[at].server.stop();
         let begun = Instant::now();
         members[at].begin_again(&["--cluster", &cluster]);
         members[at].server.await_ready();
-        println!("{} is back after {:?}", members[at].name, begun.elapsed());
-        assert!(begun.elapsed() < Duration::from_secs(10), "{:?}", begun.elapsed());
+        assert_fast("the return of a member", begun.elapsed(), Duration::from_secs(10));
     }
+    members[0].server.await_ready();
     ok(&address, &["put", "k", "v"]);
-    on.store(false, Ordering::Relaxed);
+    drop(on);
     strangers.into_iter().for_each(|stranger| stranger.join().unwrap());
 }

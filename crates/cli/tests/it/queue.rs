@@ -1,17 +1,18 @@
 //! Queues on the command line, over HTTP and with the Rust client, against a real server.
 
-use std::io::{BufRead as _, BufReader};
-use std::process::Stdio;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, hearing, json, ok, tenure, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::common::{Server, assert_fast, json, ok, tenure, wait_for};
+use crate::rust_client::{HOUR, SHORT_LEASE, connect, until, within_limit};
+use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, lives, tenure_at};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 use tenure_client::{Client, ClientOptions, Failed, WorkDone, v1};
-use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::sync::{Notify, mpsc};
+
+/// The longest wait of a receive that the server accepts.
+const WAIT_MAX: Duration = Duration::from_secs(20);
 
 #[test]
 fn jobs_from_a_shell() {
@@ -48,28 +49,29 @@ fn jobs_from_a_shell() {
 
 /// Receives at most `max` jobs that are ready.
 fn receive(at: &str, queue: &str, max: u32) -> Value {
-    json(at, &["call", "queues:receive", &json!({ "queues": [queue], "max": max }).to_string()])["jobs"].clone()
+    let request = json!({ "queues": [queue], "max": max, "visibility_ms": 3_600_000 });
+    json(at, &["call", "queues:receive", &request.to_string()])["jobs"].clone()
 }
 
 #[test]
 fn a_waiting_receiver_gets_the_next_job_and_a_killed_one_gets_none() {
     let server = Server::start(&[]);
-    let at = server.address.clone();
-    // The receiver is killed, and its wait ends with its connection.
-    let mut gone = waiting(&at, "q");
-    ok(&at, &["queue", "configure", "q"]);
-    wait_for("the receiver", Duration::from_secs(10), || receivers(&server) == 1);
-    gone.kill().unwrap();
-    gone.wait().unwrap();
-    wait_for("its wait to end", Duration::from_secs(10), || receivers(&server) == 0);
-    let stays = waiting(&at, "q");
-    wait_for("the receiver", Duration::from_secs(10), || receivers(&server) == 1);
+    let at = &server.address;
+    ok(at, &["queue", "configure", "q"]);
+    let mut stays = waiting(at, "q");
+    wait_for("the receiver", || receivers(&server) == 1);
+    // The receiver is killed, and its wait ends with its connection. If it only timed out, the
+    // earlier wait would be over, too.
+    let gone = waiting(at, "q");
+    wait_for("the second receiver", || receivers(&server) == 2);
+    drop(gone);
+    wait_for("its wait to end", || receivers(&server) < 2);
     let began = Instant::now();
-    ok(&at, &["queue", "put", "q", "one"]);
-    let output = stays.wait_with_output().unwrap();
-    let jobs: Value = serde_json::from_slice(&output.stdout).unwrap();
-    assert_eq!(jobs["jobs"][0]["payload"].as_str(), Some("one"));
-    assert!(began.elapsed() < Duration::from_secs(5), "it came at once");
+    ok(at, &["queue", "put", "q", "one"]);
+    assert_eq!(received(&mut stays), "one");
+    assert_fast("the delivery", began.elapsed(), Duration::from_secs(5));
+    ok(at, &["queue", "put", "q", "two"]);
+    assert_eq!(count(at, "ready"), 1, "the killed receiver gets nothing");
 }
 
 #[test]
@@ -81,12 +83,11 @@ fn a_queue_spares_what_its_jobs_call() {
     ok(at, &["queue", "put", "q", "two"]);
     let first = receive(at, "q", 2);
     assert_eq!(first.as_array().map(Vec::len), Some(1), "{first}");
-    let waits = waiting(at, "q");
-    wait_for("the receiver", Duration::from_secs(10), || receivers(&server) == 1);
+    let mut waits = waiting(at, "q");
+    wait_for("the receiver", || receivers(&server) == 1);
     let receipt = json!({ "id": first[0]["id"], "token": first[0]["token"] });
     ok(at, &["call", "queues:ack", &json!({ "receipts": [receipt] }).to_string()]);
-    let next: Value = serde_json::from_slice(&waits.wait_with_output().unwrap().stdout).unwrap();
-    assert_eq!(next["jobs"][0]["payload"].as_str(), Some("two"));
+    assert_eq!(received(&mut waits), "two");
 }
 
 fn receivers(server: &Server) -> u64 {
@@ -95,14 +96,15 @@ fn receivers(server: &Server) -> u64 {
     body["queue"]["receivers"].as_str().and_then(|n| n.parse().ok()).unwrap_or(0)
 }
 
-fn waiting(at: &str, queue: &str) -> std::process::Child {
-    hearing()
-        .args(["--command-timeout", "60s", "call", "queues:receive"])
-        .arg(json!({ "queues": [queue], "wait_ms": 20_000 }).to_string())
-        .env("TENURE_ENDPOINTS", at)
-        .stdout(Stdio::piped())
-        .spawn()
-        .unwrap()
+fn waiting(at: &str, queue: &str) -> Process {
+    let request = json!({ "queues": [queue], "wait_ms": WAIT_MAX.as_millis() });
+    Process::start(tenure_at(at).args(["call", "queues:receive", &request.to_string()]))
+}
+
+/// The payload that a waiting receiver gets.
+fn received(receiver: &mut Process) -> Value {
+    assert_eq!(receiver.wait(), Some(0));
+    serde_json::from_str::<Value>(&receiver.stdout()).unwrap()["jobs"][0]["payload"].take()
 }
 
 #[test]
@@ -118,32 +120,24 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
         "read -r line; [ \"$line\" = fail ] && {{ echo broken >&2; exit 3; }}; echo \"$line $TENURE_ATTEMPT\" >> {}",
         out.display()
     );
-    let mut worker = hearing()
-        .args(["queue", "work", "q", "-j", "2", "--", "sh", "-c", &script])
-        .env("TENURE_ENDPOINTS", at)
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    wait_for("the jobs", LIMIT, || count(at, "done") == 2 && count(at, "dead") == 1);
+    let mut worker = worker(at, &["-j", "2", "--", "sh", "-c", &script]);
+    wait_for("the jobs", || count(at, "done") == 2 && count(at, "dead") == 1);
     let mut lines: Vec<String> = std::fs::read_to_string(&out).unwrap().lines().map(str::to_owned).collect();
     lines.sort();
     assert_eq!(lines, ["one 1", "two 1"]);
     let dead = json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"].clone();
     assert_eq!(dead[0]["attempt"].as_u64(), Some(2));
     assert!(dead[0]["attempts"][1]["error"].as_str().unwrap().contains("broken"), "{dead}");
-    kill_process(Pid::from_child(&worker), Signal::TERM).unwrap();
-    assert!(worker.wait().unwrap().success());
-    wait_for("no receiver", Duration::from_secs(10), || receivers(&server) == 0);
+    let began = Instant::now();
+    worker.signal(Signal::TERM);
+    assert_eq!(worker.wait(), Some(0));
+    wait_for("no receiver", || receivers(&server) == 0);
+    assert_fast("the end of its waits", began.elapsed(), WAIT_MAX / 2);
 }
 
-/// A worker of the queue `q` with its standard error in a pipe.
-fn worker(at: &str, words: &[&str]) -> std::process::Child {
-    hearing()
-        .args([&["queue", "work", "q"], words].concat())
-        .env("TENURE_ENDPOINTS", at)
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap()
+/// A worker of the queue `q`.
+fn worker(at: &str, words: &[&str]) -> Process {
+    Process::start(tenure_at(at).args(["queue", "work", "q"]).args(words))
 }
 
 /// How many jobs of `q` are in this state.
@@ -154,12 +148,6 @@ fn count(at: &str, state: &str) -> u64 {
 fn lines(path: &std::path::Path) -> usize {
     std::fs::read_to_string(path).map_or(0, |text| text.lines().count())
 }
-
-fn signal(process: &std::process::Child, signal: Signal) {
-    kill_process(Pid::from_child(process), signal).unwrap();
-}
-
-const LIMIT: Duration = Duration::from_secs(30);
 
 #[test]
 fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
@@ -172,16 +160,15 @@ fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
     let text = server.folder.path().join("text");
     std::fs::write(&text, "text").unwrap();
     for (program, code) in [("no-such-program", 127), ("/no/such/program", 127), (text.to_str().unwrap(), 126)] {
-        let ended = worker(at, &["--", program]).wait_with_output().unwrap();
-        let said = String::from_utf8_lossy(&ended.stderr).into_owned();
-        assert_eq!(ended.status.code(), Some(code), "{said}");
-        assert!(said.contains(program), "{said}");
+        let mut ended = worker(at, &["--", program]);
+        assert_eq!(ended.wait(), Some(code));
+        assert!(ended.stderr().contains(program));
         assert_eq!(count(at, "dead"), 0);
     }
     let mut works = worker(at, &["--", "sh", "-c", "[ $TENURE_ATTEMPT = 1 ]"]);
-    wait_for("the jobs", LIMIT, || count(at, "done") == 3);
-    signal(&works, Signal::TERM);
-    assert!(works.wait().unwrap().success());
+    wait_for("the jobs", || count(at, "done") == 3);
+    works.signal(Signal::TERM);
+    assert_eq!(works.wait(), Some(0));
 }
 
 #[test]
@@ -224,24 +211,20 @@ fn a_signal_lets_jobs_finish_and_a_second_one_gives_them_back() {
     ok(at, &["queue", "put", "q", "one"]);
     ok(at, &["queue", "put", "q", "two"]);
     let mut first = worker(at, &work);
-    wait_for("the command", LIMIT, || lines(&began) == 1);
-    signal(&first, Signal::INT);
-    let mut said = BufReader::new(first.stderr.take().unwrap());
-    let mut line = String::new();
-    said.read_line(&mut line).unwrap();
-    assert!(line.contains("finishing the running jobs"), "{line}");
+    wait_for("the command", || lines(&began) == 1);
+    first.signal(Signal::INT);
+    first.await_stderr("finishing the running jobs");
     std::fs::write(&go, "").unwrap();
-    assert!(first.wait().unwrap().success());
+    assert_eq!(first.wait(), Some(0));
     assert_eq!((lines(&ended), count(at, "done"), count(at, "ready")), (1, 1, 1), "one is finished, no other begun");
     std::fs::remove_file(&go).unwrap();
     let mut second = worker(at, &work);
-    wait_for("the command", LIMIT, || lines(&began) == 2);
-    signal(&second, Signal::INT);
+    wait_for("the command", || lines(&began) == 2);
+    second.signal(Signal::INT);
     // If the second signal came too early, the worker would see only one.
-    let mut said = BufReader::new(second.stderr.take().unwrap());
-    said.read_line(&mut line).unwrap();
-    signal(&second, Signal::INT);
-    assert!(second.wait().unwrap().success());
+    second.await_stderr("finishing the running jobs");
+    second.signal(Signal::INT);
+    assert_eq!(second.wait(), Some(0));
     let answer = server.post("/v1/queues:receive", r#"{"queues":["q"],"wait_ms":20000}"#);
     let job = &serde_json::from_str::<Value>(&answer.body).unwrap()["jobs"][0];
     assert_eq!((job["attempt"].as_u64(), lines(&ended)), (Some(1), 1), "it was stopped, at no cost: {job}");
@@ -253,13 +236,14 @@ fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     let at = &server.address;
     ok(at, &["queue", "configure", "q", "--max-attempts", "1"]);
     ok(at, &["queue", "put", "q", "long"]);
-    let mut works = worker(at, &["--timeout", "500ms", "--", "sh", "-c", "echo still here >&2; sleep 60"]);
-    wait_for("its end", LIMIT, || count(at, "dead") == 1);
+    // The command must get far enough to print its line.
+    let mut works = worker(at, &["--timeout", SHORT_TTL, "--", "sh", "-c", "echo still here >&2; exec sleep 600"]);
+    wait_for("its end", || count(at, "dead") == 1);
     let dead = &json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"][0];
     let why = dead["attempts"][0]["error"].as_str().unwrap();
     assert!(why.contains("--timeout") && why.contains("still here"), "{why}");
-    signal(&works, Signal::TERM);
-    assert!(works.wait().unwrap().success());
+    works.signal(Signal::TERM);
+    assert_eq!(works.wait(), Some(0));
 }
 
 #[test]
@@ -268,35 +252,30 @@ fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let at = server.address.clone();
     let (began, go) = (server.folder.path().join("began"), server.folder.path().join("go"));
     let script = format!("echo $$ >> {}; until [ -e {} ]; do sleep 0.05; done", began.display(), go.display());
-    let work = ["--visibility", "2s", "--", "sh", "-c", &script];
+    ok(&at, &["queue", "configure", "q", "--backoff", "0", "--max-attempts", "100"]);
     ok(&at, &["queue", "put", "q", "one"]);
-    let mut first = worker(&at, &work);
-    wait_for("the command", LIMIT, || lines(&began) == 1);
-    first.kill().unwrap();
-    first.wait().unwrap();
-    let mut second = worker(&at, &work);
-    wait_for("the command again", LIMIT, || lines(&began) == 2);
-    let pid = std::fs::read_to_string(&began).unwrap().lines().next().unwrap().parse().ok().and_then(Pid::from_raw);
-    assert!(rustix::process::test_kill_process(pid.unwrap()).is_err(), "two work on one job");
-    // The outage is longer than the time limit of a call.
+    // On a busy machine it may lose the job and run it again, so the runs are counted afterwards.
+    let first = worker(&at, &["--visibility", "3s", "--", "sh", "-c", &script]);
+    wait_for("the command", || lines(&began) > 0);
+    drop(first);
+    wait_for("the end of the command", || !std::fs::read_to_string(&began).unwrap().lines().any(lives));
+    let runs = lines(&began);
+    let words = ["queue", "work", "q", "--visibility", SHORT_TTL, "--", "sh", "-c", &script];
+    let mut second = Process::start(tenure_at(&at).args(words).envs([DEFAULT_TIMEOUT]));
+    wait_for("the command again", || lines(&began) > runs);
     server.kill();
     std::fs::write(&go, "").unwrap();
-    let mut said = BufReader::new(second.stderr.take().unwrap());
-    let mut heard = |what: &str| {
-        let mut line = String::new();
-        while !line.contains(what) {
-            line.clear();
-            assert!(said.read_line(&mut line).unwrap() > 0, "it does not say that {what}");
-        }
-    };
-    heard("no server takes requests");
-    std::thread::sleep(Duration::from_secs(6));
+    // This outage is the fault: it is longer than the delivery and than the time limit of a call.
+    std::thread::sleep(SHORT_LEASE + Duration::from_millis(500));
+    second.await_stderr("no server takes requests");
     server.start_again(&[]);
-    heard("takes requests again");
-    wait_for("the ack", LIMIT, || count(&at, "done") == 1);
-    assert_eq!(lines(&began), 2, "it ran no third time");
-    signal(&second, Signal::TERM);
-    assert!(second.wait().unwrap().success());
+    wait_for("the ack", || count(&at, "done") == 1);
+    assert_eq!(lines(&began), runs + 1, "it did not run again");
+    // The ack also waits for the next job, so its response comes only with that.
+    ok(&at, &["queue", "put", "q", "two"]);
+    second.await_stderr("takes requests again");
+    second.signal(Signal::TERM);
+    assert_eq!(second.wait(), Some(0));
 }
 
 #[test]
@@ -322,7 +301,7 @@ fn jobs_over_http() {
     );
     assert_eq!(status, 200, "{put}");
     let (first, second) = (put["jobs"][0]["id"].clone(), put["jobs"][1]["id"].clone());
-    let (_, got) = post(&server, "receive", r#"{"queues":["a/b"],"max":10}"#);
+    let (_, got) = post(&server, "receive", r#"{"queues":["a/b"],"max":10,"visibility_ms":3600000}"#);
     assert_eq!(
         (&got["jobs"][0]["id"], got["jobs"].as_array().unwrap().len()),
         (&first, 1),
@@ -393,7 +372,7 @@ async fn set_up(client: &Client, settings: v1::QueueSettings) {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let queue = client.queue("q");
     queue.enqueue("one").await.unwrap();
     let (taken, go, stop) = (Arc::new(Notify::new()), Arc::new(Notify::new()), Arc::new(Notify::new()));
@@ -406,33 +385,36 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
             Ok::<(), Failed>(())
         }
     });
-    let working = tokio::spawn(work.run_until(async move { stopping.notified().await }));
-    taken.notified().await;
+    let working = tokio::spawn(work.visibility(HOUR).run_until(async move { stopping.notified().await }));
+    within_limit(taken.notified()).await;
     // The largest number of waiting receivers. One connection carries at most 4,000.
     let mut crowd = tokio::task::JoinSet::new();
     for _ in 0..4 {
-        let client = Client::connect([&server.address]).await.unwrap();
+        let client = connect(&server);
         for _ in 0..2_500 {
             let queue = client.queue("q");
-            crowd.spawn(async move { queue.receive().wait(Duration::from_secs(20)).await.map(|jobs| jobs.len()) });
+            // On a busy machine, the first waits may end before the last ones have begun.
+            crowd.spawn(async move { while queue.receive().wait(WAIT_MAX).await.is_ok() {} });
         }
     }
-    timeout(Duration::from_secs(15), async { while counts(&client).await.receivers < 10_000 {} }).await.unwrap();
+    until("the list is full", async || counts(&client).await.receivers == 10_000).await;
+    let began = Instant::now();
     go.notify_one();
-    let acked = timeout(Duration::from_secs(5), async { while counts(&client).await.done == 0 {} }).await;
-    let v1::Queue { receivers, done, .. } = counts(&client).await;
-    assert!(acked.is_ok(), "{receivers} receivers wait, {done} jobs are done");
+    until("the job is done", async || counts(&client).await.done > 0).await;
+    assert_fast("the ack", began.elapsed(), Duration::from_secs(5));
     stop.notify_one();
-    assert_eq!(working.await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
     let mut server = Server::start(&[]);
+    let client = connect(&server);
+    client.queue("q").enqueue("one").await.unwrap();
+    // A worker repeats its calls, so it does no harm if a healthy one times out.
     let options = ClientOptions::default().timeout(Duration::from_secs(1));
-    let client = Client::with_options([&server.address], options).unwrap();
-    let queue = client.queue("q");
-    queue.enqueue("one").await.unwrap();
+    let hasty = Client::with_options([&server.address], options).unwrap();
+    let queue = hasty.queue("q");
     let (taken, go) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
     let (taking, going) = (taken.clone(), go.clone());
     let work = queue.work(move |_| {
@@ -443,21 +425,26 @@ async fn a_worker_that_stops_repeats_its_ack_until_its_grace_is_over() {
             Ok::<(), Failed>(())
         }
     });
-    let working = tokio::spawn(work.run_until(async move { taken.notified().await }));
-    sleep(Duration::from_millis(500)).await;
+    let (stop, stopped) = tokio::sync::watch::channel(None);
+    let working = tokio::spawn(work.visibility(HOUR).run_under(stopped));
+    within_limit(taken.notified()).await;
+    stop.send_replace(Some(tokio::time::Instant::now() + HOUR));
     server.stop();
     go.notify_one();
-    sleep(Duration::from_secs(3)).await;
-    assert!(!working.is_finished(), "it has 30 s");
+    // These calls show that the outage is longer than the timeout of the client.
+    for _ in 0..4 {
+        hasty.put("canary", "x").await.unwrap_err();
+    }
+    assert!(!working.is_finished(), "it has an hour");
     server.start_again(&[]);
-    assert_eq!(working.await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });
     assert_eq!(counts(&client).await.done, 1);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handler_that_panics_before_its_first_await_has_failed_one_attempt() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let queue = client.queue("q");
     set_up(&client, v1::QueueSettings { backoff_first_ms: Some(10), ..Default::default() }).await;
     queue.enqueue("one").await.unwrap();
@@ -465,59 +452,58 @@ async fn a_handler_that_panics_before_its_first_await_has_failed_one_attempt() {
         assert!(job.attempt() > 1, "the first one fails");
         async { Ok::<(), Failed>(()) }
     });
-    let all_done = async {
-        let done = async { while counts(&client).await.done == 0 {} };
-        assert!(timeout(Duration::from_secs(10), done).await.is_ok(), "the worker continues");
-    };
+    let all_done = until("the job is done", async || counts(&client).await.done > 0);
     assert_eq!(work.run_until(all_done).await.unwrap(), WorkDone { acked: 1, failed: 1, ..WorkDone::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_job_is_given_back_when_its_handler_has_ended() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let queue = client.queue("q");
     queue.enqueue("one").await.unwrap();
-    let computes = Arc::new(AtomicBool::new(false));
-    let computing = computes.clone();
-    let taken = Arc::new(Notify::new());
-    let taking = taken.clone();
-    let work = queue.work(move |_| {
-        let (computing, taking) = (computing.clone(), taking.clone());
+    let (taking, mut taken) = mpsc::unbounded_channel();
+    let (finish, finished) = std::sync::mpsc::channel::<()>();
+    let finished = Arc::new(Mutex::new(finished));
+    let work = queue.work(move |job| {
+        let (taking, finished) = (taking.clone(), finished.clone());
         async move {
-            computing.store(true, Ordering::SeqCst);
-            taking.notify_one();
+            taking.send(job).unwrap();
             // This blocks only its own thread.
-            tokio::task::block_in_place(|| std::thread::sleep(Duration::from_secs(2)));
-            computing.store(false, Ordering::SeqCst);
+            let _ = tokio::task::block_in_place(|| finished.lock().unwrap().recv());
             std::future::pending::<Result<(), Failed>>().await
         }
     });
-    let work = work.grace(Duration::from_millis(100)).run_until(async move { taken.notified().await });
+    let (stop, stopped) = tokio::sync::oneshot::channel::<()>();
+    let work = work.visibility(HOUR).grace(Duration::ZERO).run_until(async move { drop(stopped.await) });
     let working = tokio::spawn(work);
-    timeout(Duration::from_secs(10), async {
-        while !computes.load(Ordering::SeqCst) {
-            sleep(Duration::from_millis(5)).await
-        }
-    })
-    .await
-    .unwrap();
-    let jobs = queue.receive().wait(Duration::from_secs(15)).await.unwrap();
-    assert_eq!((jobs.len(), computes.load(Ordering::SeqCst)), (1, false), "two work on one job");
-    assert_eq!(working.await.unwrap().unwrap(), WorkDone { released: 1, ..WorkDone::default() });
+    let job = within_limit(taken.recv()).await.unwrap();
+    drop(stop);
+    until("the grace is over", async || job.must_stop()).await;
+    assert!(queue.receive().wait(Duration::from_millis(500)).await.unwrap().is_empty(), "two work on one job");
+    drop(finish);
+    assert_eq!(queue.receive().wait(WAIT_MAX).await.unwrap().len(), 1);
+    assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { released: 1, ..WorkDone::default() });
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_receive_that_is_dropped_waits_no_more() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let queue = client.queue("q");
     set_up(&client, v1::QueueSettings::default()).await;
-    let waiting = timeout(Duration::from_millis(500), queue.receive().wait(Duration::from_secs(20)));
-    assert!(waiting.await.is_err());
-    let left = timeout(Duration::from_secs(5), async { while counts(&client).await.receivers > 0 {} }).await;
-    assert!(left.is_ok(), "it still waits");
+    let receive = || tokio::spawn(queue.receive().wait(WAIT_MAX).into_future());
+    // If the dropped wait only timed out, this earlier one would be over, too.
+    let stays = receive();
+    until("the first one waits", async || counts(&client).await.receivers == 1).await;
+    let dropped = receive();
+    until("both wait", async || counts(&client).await.receivers == 2).await;
+    dropped.abort();
+    until("a wait has ended", async || counts(&client).await.receivers < 2).await;
     queue.enqueue("one").await.unwrap();
+    let delivered = stays.await.unwrap().unwrap();
+    assert_eq!(delivered.len(), 1);
+    queue.enqueue("two").await.unwrap();
     let now = counts(&client).await;
     assert_eq!((now.receivers, now.ready), (0, 1));
 }

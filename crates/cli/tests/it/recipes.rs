@@ -16,18 +16,17 @@ use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 use std::process::{Child, ChildStdin, Command, Stdio};
 use std::sync::mpsc::{Receiver, channel};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
-use crate::common::TENURE;
+use crate::common::{COMMAND_TIMEOUT, LIMIT, TENURE, isolated};
 
 const COLUMNS: usize = 80;
-/// The longest time for one block. On an idle machine, each takes a few seconds at most.
-const PATIENCE: Duration = Duration::from_secs(120);
 /// A shell turns bracketed paste on when it shows its prompt, and off when it runs the commands.
 const PASTE_ON: &str = "\x1b[?2004h";
 const PASTE_OFF: &str = "\x1b[?2004l";
 
 #[test]
+#[ignore = "needs PostgreSQL, curl, script, Python, user namespaces"]
 fn the_readme_and_all_recipes_work_one_after_the_other() {
     let (postgres, computer) = (Postgres::start(), Computer::new());
     let readme = page("README.md");
@@ -47,6 +46,7 @@ fn the_readme_and_all_recipes_work_one_after_the_other() {
 }
 
 #[test]
+#[ignore = "needs curl, script, user namespaces"]
 fn the_readme_grows_a_cluster_to_three_members() {
     let (computer, readme) = (Computer::new(), page("README.md"));
     let start = steps(section(&readme, "## Start"));
@@ -67,6 +67,7 @@ fn the_readme_grows_a_cluster_to_three_members() {
 }
 
 #[test]
+#[ignore = "needs curl, script, user namespaces"]
 fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
     let (computer, readme) = (Computer::new(), page("README.md"));
     let start = steps(section(&readme, "## Start"));
@@ -76,7 +77,7 @@ fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
     let (_, crontab) = blocks(&readme).find(|(language, _)| *language == "crontab").unwrap();
     // The line as cron passes it to the shell. The date is fixed, because midnight may pass.
     let line = crontab.trim().splitn(6, ' ').last().unwrap().replace("date +\\%F", "echo today");
-    let dying = line.replace("--wait", "--ttl 3s --wait");
+    let dying = line.replace("--wait", "--ttl 5s --wait");
     let screen = terminal.run(&format!(
         "echo 'echo report >> reports.log; sleep $delay' > report.sh; chmod +x report.sh
         delay=600 {dying} & first=$!
@@ -91,6 +92,7 @@ fn the_line_for_cron_survives_a_machine_and_sends_no_mail() {
 }
 
 #[test]
+#[ignore = "needs curl, script, user namespaces"]
 fn a_member_starts_with_the_settings_file_for_operators() {
     let computer = Computer::new();
     let steps = steps(section(&page("docs/operating.md"), "### A settings file"));
@@ -111,7 +113,7 @@ fn a_report_that_fails_leaves_the_last_one_unchanged() {
     fs::write(&report, "the last one").unwrap();
     let path = format!("{}:{}", Path::new(TENURE).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
-    shell.args(["-c", script]).current_dir(&folder).env("PATH", path).env("TENURE_TOKEN", "34");
+    isolated(&mut shell).args(["-c", script]).current_dir(&folder).env("PATH", path).env("TENURE_TOKEN", "34");
     let errors = String::from_utf8(shell.output().unwrap().stderr).unwrap();
     assert!(errors.contains("make-report"), "{errors}");
     assert_eq!(fs::read_to_string(report).unwrap(), "the last one");
@@ -181,6 +183,10 @@ struct Computer {
 
 impl Computer {
     fn new() -> Self {
+        for program in ["curl", "script", "ip", "unshare", "nsenter"] {
+            let is_installed = std::env::split_paths(&system_path()).any(|directory| directory.join(program).exists());
+            assert!(is_installed, "this test needs the program `{program}`");
+        }
         // The home folder is in memory, so that a busy disk cannot delay the renewal of a lease.
         let script = r#"set -e; ip link set lo up; mount -t tmpfs none "$1"; cd "$1"
             mkdir -p bin target/release; ln -s "$2" target/release/tenure
@@ -188,12 +194,12 @@ impl Computer {
             echo ready; cat; exit"#;
         let home = tempfile::tempdir().unwrap();
         let mut unshare = Command::new("unshare");
-        unshare.args((!is_root()).then_some("--map-root-user")).env("PATH", system_path());
+        unshare.args(["--user", "--map-root-user"]).env("PATH", system_path());
         unshare.args(["--net", "--pid", "--fork", "--mount-proc", "sh", "-c", script, "sh"]);
         let mut init =
             unshare.arg(home.path()).arg(TENURE).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let ready = init.stdout.as_mut().unwrap().read_exact(&mut [0; "ready\n".len()]);
-        ready.expect("this test needs root, or user namespaces");
+        ready.expect("this test needs user namespaces");
         Self { init, home }
     }
 
@@ -202,13 +208,24 @@ impl Computer {
         let (init, home) = (self.init.id(), self.home.path());
         // Signals work as in a terminal, even if the tests run under `nohup`.
         let mut command = Command::new("env");
-        command.args(["--default-signal", "nsenter", "--net", "--mount", "--target", &init.to_string()]);
-        command.arg(format!("--pid=/proc/{init}/ns/pid_for_children"));
+        command.arg("--default-signal");
         // A higher priority protects the short leases from other tests, but only root can get it.
-        command.args(if is_root() { ["nice", "--adjustment=-5"] } else { ["--user", "--preserve-credentials"] });
+        if rustix::process::geteuid().is_root() {
+            command.args(["nice", "--adjustment=-5"]);
+        }
+        command.args([
+            "nsenter",
+            "--user",
+            "--preserve-credentials",
+            "--net",
+            "--mount",
+            "--target",
+            &init.to_string(),
+        ]);
+        command.arg(format!("--pid=/proc/{init}/ns/pid_for_children"));
         command.args(["script", "-qc", &format!("cd && stty cols {COLUMNS} rows 24 && exec {shell}"), "/dev/null"]);
         command.env_clear().env("HOME", home).env("TMPDIR", home).env("TERM", "xterm").env("LANG", "C.UTF-8");
-        command.env("PATH", format!("{}/bin:{}", home.display(), system_path()));
+        command.env("PATH", format!("{}/bin:{}", home.display(), system_path())).envs([COMMAND_TIMEOUT]);
         let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
         let (keyboard, mut screen) = (process.stdin.take().unwrap(), process.stdout.take().unwrap());
         let (sender, output) = channel();
@@ -239,10 +256,6 @@ impl Drop for Computer {
         // This closes the input of the first process. The system kills all others when that ends.
         let _ = self.init.wait();
     }
-}
-
-fn is_root() -> bool {
-    rustix::process::geteuid().is_root()
 }
 
 fn system_path() -> String {
@@ -290,7 +303,7 @@ impl Terminal {
 
     /// Returns the output before `mark`.
     fn read_until(&mut self, mark: &str) -> String {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + LIMIT;
         loop {
             if let Some(at) = self.unread.windows(mark.len()).position(|bytes| bytes == mark.as_bytes()) {
                 let read: Vec<_> = self.unread.drain(..at + mark.len()).take(at).collect();

@@ -1,19 +1,41 @@
 //! The errors of the command line: they come soon, name processes instead of numbers, and have
 //! hints with commands that work.
 
-use std::process::{Command, Stdio};
+use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, TENURE, free_address, ok, tenure, wait_for};
+use crate::common::{Said, Server, TENURE, free_address, isolated, ok, tenure, wait_for};
 
-/// Much longer than a refusal takes, and much shorter than the command timeout.
-const SOON: Duration = Duration::from_secs(10);
+/// Runs a command that would hang if it waited for its timeout.
+fn in_time(endpoints: &str, args: &[&str]) -> Said {
+    tenure(endpoints, &[&["--command-timeout", "1h"], args].concat())
+}
 
-fn in_time(endpoints: &str, args: &[&str]) -> crate::common::Said {
-    let began = Instant::now();
-    let output = tenure(endpoints, &[&["--command-timeout", "60s"], args].concat());
-    assert!(began.elapsed() < SOON, "{args:?} took {:?}: {}", began.elapsed(), output.err);
-    output
+/// A command that runs until this value is dropped.
+struct Background {
+    process: Child,
+    errors: tempfile::NamedTempFile,
+}
+
+impl Background {
+    fn start(endpoints: &str, args: &[&str]) -> Self {
+        let errors = tempfile::NamedTempFile::new().unwrap();
+        let mut command = Command::new(TENURE);
+        isolated(&mut command).args(args).env("TENURE_ENDPOINTS", endpoints);
+        let process = command.stdout(Stdio::null()).stderr(errors.reopen().unwrap()).spawn().unwrap();
+        Self { process, errors }
+    }
+
+    fn errors(&self) -> String {
+        std::fs::read_to_string(&self.errors).unwrap()
+    }
+}
+
+impl Drop for Background {
+    fn drop(&mut self) {
+        let _ = self.process.kill();
+        let _ = self.process.wait();
+    }
 }
 
 #[test]
@@ -60,7 +82,7 @@ fn a_missing_majority_is_reported_soon() {
     let mut members: Vec<Server> = (0..3).map(begin).collect();
     members.iter_mut().for_each(Server::await_ready);
     let at = members[0].address.clone();
-    ok(&at, &["put", "k", "v"]);
+    wait_for("the first write", || tenure(&at, &["put", "k", "v"]).code == 0);
     members[1].kill();
     members[2].kill();
     for args in [&["put", "k", "w"][..], &["get", "k"], &["lock", "l", "true"], &["lock", "--list"]] {
@@ -72,27 +94,16 @@ fn a_missing_majority_is_reported_soon() {
 #[test]
 fn every_watcher_says_that_it_reaches_no_server() {
     let unused = free_address();
-    let folder = tempfile::tempdir().unwrap();
-    for (number, args) in [
+    let watchers = [
         &["watch", "k"][..],
         &["watch", "--kind", "lock"],
         &["elect", "e", "--watch"],
         &["config", "watch", "k"],
         &["service", "watch", "s"],
         &["queue", "work", "q", "true"],
-    ]
-    .into_iter()
-    .enumerate()
-    {
-        let log = folder.path().join(number.to_string());
-        let output = std::fs::File::create(&log).unwrap();
-        let mut watcher = Command::new(TENURE);
-        let mut watcher = watcher.args(args).env("TENURE_ENDPOINTS", &unused).stderr(output).spawn().unwrap();
-        wait_for(&format!("a warning from {args:?}"), Duration::from_secs(20), || {
-            std::fs::read_to_string(&log).unwrap().contains("no server takes requests")
-        });
-        watcher.kill().unwrap();
-        watcher.wait().unwrap();
+    ];
+    for (args, watcher) in watchers.map(|args| (args, Background::start(&unused, args))) {
+        wait_for(&format!("a warning from {args:?}"), || watcher.errors().contains("no server takes requests"));
     }
 }
 
@@ -100,57 +111,49 @@ fn every_watcher_says_that_it_reaches_no_server() {
 fn a_watcher_waits_for_its_server_and_reports_it() {
     let mut server = Server::start(&[]);
     server.stop();
-    let log = server.folder.path().join("watcher");
-    let mut watcher = Command::new(TENURE)
-        .args(["watch", "k", "--limit", "1"])
-        .env("TENURE_ENDPOINTS", &server.address)
-        .stdout(Stdio::piped())
-        .stderr(std::fs::File::create(&log).unwrap())
-        .spawn()
-        .unwrap();
-    let printed = || std::fs::read_to_string(&log).unwrap();
-    wait_for("the warning about the outage", Duration::from_secs(20), || {
-        printed().contains("no server takes requests")
-    });
+    let mut watcher = Background::start(&server.address, &["watch", "k", "--limit", "1"]);
+    wait_for("the warning about the outage", || watcher.errors().contains("no server takes requests"));
     server.start_again(&[]);
-    wait_for("the line about its end", Duration::from_secs(20), || printed().contains("a server takes requests again"));
-    wait_for("the change", Duration::from_secs(20), || {
+    wait_for("the line about its end", || watcher.errors().contains("a server takes requests again"));
+    wait_for("the change", || {
         ok(&server.address, &["put", "k", "v"]);
-        watcher.try_wait().unwrap().is_some()
+        watcher.process.try_wait().unwrap().is_some()
     });
-    assert_eq!(printed().lines().count(), 2, "one line each: {}", printed());
+    assert_eq!(watcher.errors().lines().count(), 2, "one line each: {}", watcher.errors());
 }
 
 #[test]
 fn a_wait_names_the_holder() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let holding = |args: &[&str]| {
-        let mut command = Command::new(TENURE);
-        command.args(args).env("TENURE_ENDPOINTS", at).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap()
-    };
-    let mut holders = [holding(&["lock", "l", "sleep", "60"]), holding(&["elect", "e", "sleep", "60"])];
-    let is_held = || ok(at, &["lock", "--list"]).contains("sleep 60") && ok(at, &["elect", "e"]).contains("sleep 60");
-    wait_for("both to be held", Duration::from_secs(20), is_held);
-    for (index, args) in
-        [&["lock", "l", "--wait", "2s", "true"][..], &["elect", "e", "--wait", "2s", "true"]].into_iter().enumerate()
-    {
-        let who = format!("`sleep 60` (process {} on ", holders[index].id());
-        let output = tenure(at, args);
+    let kinds = [["lock", "l"], ["elect", "e"]];
+    let holders = kinds.map(|[kind, name]| Background::start(at, &[kind, name, "--ttl", "10m", "sleep", "600"]));
+    let is_held = || ok(at, &["lock", "--list"]).contains("sleep 600") && ok(at, &["elect", "e"]).contains("sleep 600");
+    wait_for("both to be held", is_held);
+    for ([kind, name], holder) in kinds.into_iter().zip(&holders) {
+        let holder = format!("`sleep 600` (process {} on ", holder.process.id());
+        // On a busy machine, a short wait may end before it has printed its line.
+        let output = tenure(at, &[kind, name, "--wait", "2s", "true"]);
         assert_eq!((output.code, output.out.as_str()), (1, ""), "{}", output.err);
-        let lines: Vec<&str> = output.err.lines().collect();
-        assert!(lines[0].starts_with("waiting for ") && lines[0].contains(&who), "{}", output.err);
-        assert!(lines[0].contains("place 1 of 1"), "{}", output.err);
-        assert!(lines[1].starts_with("error: ") && lines[1].contains(&who), "{}", output.err);
-        assert_eq!(lines.len(), 3, "one line while it waits, an error and a hint: {}", output.err);
+        let lines = output.err.lines().skip(usize::from(output.err.starts_with("waiting for ")));
+        let lines: Vec<&str> = lines.collect();
+        assert!(lines[0].starts_with("error: ") && lines[0].contains(&holder), "{}", output.err);
+        assert_eq!(lines.len(), 2, "one line while it waits, an error and a hint: {}", output.err);
+
+        let waiter = Background::start(at, &[kind, name, "--wait", "1h", "true"]);
+        wait_for("the line of the waiter", || waiter.errors().ends_with('\n'));
+        let line = waiter.errors();
+        assert!(line.starts_with("waiting for ") && line.contains(&holder) && line.contains("place 1 of 1"), "{line}");
     }
-    // The server's refusal only has a session number, and the command replaces it.
-    let stale = tenure(at, &["put", "k", "v", "--require-lock", "l:1"]);
-    assert!(stale.code == 12 && stale.err.contains("`sleep 60` (process "), "{}", stale.err);
-    for holder in &mut holders {
-        holder.kill().unwrap();
-        holder.wait().unwrap();
-    }
+    // The server's refusal only has a session number, and the command replaces it. It spends at
+    // most a second on that, which a busy machine can exceed.
+    wait_for("a refusal that names the holder", || {
+        let began = Instant::now();
+        let stale = tenure(at, &["put", "k", "v", "--require-lock", "l:1"]);
+        let is_named = stale.err.contains("`sleep 600` (process ");
+        assert!(stale.code == 12 && (is_named || began.elapsed() >= Duration::from_secs(1)), "{}", stale.err);
+        is_named
+    });
 }
 
 /// The commands in a hint.
@@ -233,7 +236,7 @@ fn the_name_alone_says_what_it_can_do() {
 fn flags_behind_a_command_are_its_own() {
     let server = Server::start(&[]);
     let at = &server.address;
-    assert_eq!(ok(at, &["lock", "l", "--ttl", "5s", "echo", "-n", "--wait", "x"]), "--wait x");
+    assert_eq!(ok(at, &["lock", "l", "--ttl", "60s", "echo", "-n", "--wait", "x"]), "--wait x");
     assert_eq!(ok(at, &["lock", "l", "--", "echo", "-n", "--", "x"]), "-- x");
     assert_eq!(ok(at, &["elect", "e", "echo", "--list"]), "--list\n");
     assert_eq!(ok(at, &["once", "a=1", "echo", "list", "--by"]), "list --by\n");

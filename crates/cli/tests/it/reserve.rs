@@ -1,9 +1,8 @@
 //! Reservations on the command line and over HTTP, against a real server.
 
-use std::time::Duration;
-
-use crate::common::{Said, Server, TENURE, hearing, json, ok, tenure, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::common::{COMMAND_TIMEOUT, Said, Server, TENURE, isolated, json, ok, tenure, wait_for};
+use crate::supervise::{Process, SHORT_TTL, tenure_at};
+use rustix::process::Signal;
 use serde_json::{Value, json};
 
 /// The answer to `pools:get`: the pool, its holds and its waiters.
@@ -27,7 +26,9 @@ fn the_last_seat_goes_to_one_of_many() {
     let buyers: Vec<_> = (0..12)
         .map(|n| {
             let (at, owner) = (at.to_owned(), format!("buyer {n}"));
-            std::thread::spawn(move || tenure(&at, &["reserve", "seats", "1", "--by", &owner, "-o", "json"]))
+            std::thread::spawn(move || {
+                tenure(&at, &["reserve", "seats", "1", "--ttl", "1h", "--by", &owner, "-o", "json"])
+            })
         })
         .collect();
     let said: Vec<_> = buyers.into_iter().map(|buyer| buyer.join().unwrap()).collect();
@@ -49,10 +50,10 @@ fn a_printed_confirmation_runs_as_it_stands() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     ok(at, &["reserve", "create", "two seats", "2"]);
-    let printed = ok(at, &["reserve", "two seats", "2"]);
+    let printed = ok(at, &["reserve", "two seats", "2", "--ttl", "1h"]);
     let line = printed.lines().find_map(|line| line.strip_prefix("confirm with: tenure ")).unwrap();
     let mut shell = std::process::Command::new("sh");
-    shell.args(["-c", &format!("{TENURE} {line}")]).env("TENURE_ENDPOINTS", at);
+    isolated(&mut shell).args(["-c", &format!("{TENURE} {line}")]).env("TENURE_ENDPOINTS", at).envs([COMMAND_TIMEOUT]);
     assert!(shell.status().unwrap().success(), "{line}");
     assert_eq!(pool(at, "two seats")["pool"]["confirmed"], "2");
 }
@@ -62,12 +63,13 @@ fn a_command_confirms_by_its_success_and_a_waiter_is_served_by_a_failure() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     ok(at, &["reserve", "create", "slots", "2"]);
-    let shell =
-        |script: &str| tenure(at, &["reserve", "slots", "2", "--ttl", "1s", "--wait", "20s", "--", "sh", "-c", script]);
-    // This takes longer than the hold, which is extended.
-    let failed = shell("sleep 1.5; echo $TENURE_POOL $TENURE_QUANTITY; exit 7");
+    ok(at, &["reserve", "create", "canary", "1"]);
+    let shell = |ttl, script: &str| tenure(at, &["reserve", "slots", "2", "--ttl", ttl, "--", "sh", "-c", script]);
+    // It waits for the end of a later hold with the same TTL, so its own hold must be extended.
+    let canary = format!("{TENURE} reserve canary 1 --ttl {SHORT_TTL} --wait 1h > /dev/null");
+    let failed = shell(SHORT_TTL, &format!("{canary} && {canary} && echo $TENURE_POOL $TENURE_QUANTITY; exit 7"));
     assert_eq!((failed.code, failed.out.trim()), (7, "slots 2"));
-    assert_eq!(shell("true").code, 0);
+    assert_eq!(shell("1h", "true").code, 0);
     let slots = &pool(at, "slots")["pool"];
     assert_eq!((&slots["confirmed"], &slots["held"]), (&"2".into(), &"0".into()));
     ok(at, &["call", "pools:restock", r#"{"name":"slots","quantity":2}"#]);
@@ -86,12 +88,10 @@ fn an_interrupted_wait_has_left_the_list_when_the_command_ends() {
     ok(at, &["reserve", "p", "1", "--ttl", "1h"]);
     let waiters = || pool(at, "p")["waiters"].as_array().unwrap().len();
     for command in [&["true"][..], &[]] {
-        let mut waiting = hearing();
-        waiting.args(["--endpoints", at, "reserve", "p", "1", "--wait", "1h"]).args(command);
-        let mut waiting = waiting.spawn().unwrap();
-        wait_for("the wait", Duration::from_secs(20), || waiters() == 1);
-        kill_process(Pid::from_child(&waiting), Signal::INT).unwrap();
-        assert_eq!((waiting.wait().unwrap().code(), waiters()), (Some(130), 0));
+        let mut waiting = Process::start(tenure_at(at).args(["reserve", "p", "1", "--wait", "1h"]).args(command));
+        wait_for("the wait", || waiters() == 1);
+        waiting.signal(Signal::INT);
+        assert_eq!((waiting.wait(), waiters()), (Some(130), 0));
     }
 }
 
@@ -101,12 +101,13 @@ fn the_end_of_a_hold_serves_the_next_waiter() {
     let at = server.address.as_str();
     ok(at, &["reserve", "create", "p", "1"]);
     let first = json(at, &["reserve", "p", "1", "--ttl", "1s"]);
-    let second = json(at, &["reserve", "p", "1", "--wait", "20s"]);
-    assert!(second["token"].as_str() > first["token"].as_str());
+    let second = json(at, &["reserve", "p", "1", "--ttl", "1h", "--wait", "1h"]);
+    let token = |hold: &Value| hold["token"].as_str().unwrap().parse::<u64>().unwrap();
+    assert!(token(&second) > token(&first));
     // A waiter leaves the list when its time is over.
     assert_eq!(tenure(at, &["reserve", "p", "1", "--wait", "300ms"]).code, 1);
     assert_eq!(about(at, "reservations:cancel", "p", &second).code, 0);
-    wait_for("an empty list", Duration::from_secs(5), || pool(at, "p")["waiters"].as_array().unwrap().is_empty());
+    wait_for("an empty list", || pool(at, "p")["waiters"].as_array().unwrap().is_empty());
 }
 
 #[test]
@@ -140,7 +141,7 @@ fn bad_input_over_http_changes_nothing() {
     check("/v1/reservations:cancel", r#"{"pool": "a/b", "id": "1"}"#, 400, "INVALID");
     check("/v1/reservations:extend", r#"{"pool": "a/b", "id": "1", "token": "9", "hold_ms": 1}"#, 400, "INVALID");
     check("/v1/reservations:give-up", r#"{"pool": "a/b"}"#, 400, "INVALID");
-    let granted = server.post("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 3}"#);
+    let granted = server.post("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 3, "hold_ms": 3600000}"#);
     assert_eq!(granted.status, 200, "{}", granted.body);
     check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1}"#, 409, "HELD");
     check("/v1/reservations:reserve", r#"{"pool": "a/b", "quantity": 1, "wait_ms": 50}"#, 409, "TIMEOUT_WAITING");
@@ -157,15 +158,11 @@ fn a_command_does_not_outlive_a_hold_that_nobody_can_extend() {
     ok(&server.address, &["reserve", "create", "p", "1"]);
     let started = server.folder.path().join("started");
     // It ignores the warning.
-    let script = "trap '' TERM; : > started; while :; do sleep 0.1; done";
-    let mut run = std::process::Command::new(TENURE)
-        .args(["reserve", "p", "1", "--ttl", "2s", "--", "sh", "-c", script])
-        .env("TENURE_ENDPOINTS", &server.address)
-        .current_dir(server.folder.path())
-        .spawn()
-        .unwrap();
-    wait_for("the command", Duration::from_secs(10), || started.exists());
+    let script = "trap '' TERM; : > started; exec sleep 600";
+    let mut run = tenure_at(&server.address);
+    run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script]).current_dir(server.folder.path());
+    let mut run = Process::start(&mut run);
+    wait_for("the command", || started.exists());
     server.kill();
-    wait_for("its end", Duration::from_secs(10), || run.try_wait().unwrap().is_some());
-    assert_eq!(run.wait().unwrap().code(), Some(76));
+    assert_eq!(run.wait(), Some(76));
 }

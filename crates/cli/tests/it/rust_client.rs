@@ -5,14 +5,39 @@ use std::pin::Pin;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, http};
-use tenure_client::{Begun, Client, ClientOptions, Code, NewJob, OnDeath, StoredResult, v1};
-use tokio::sync::watch;
+use crate::common::{LIMIT, Server, metric};
+use tenure_client::{Begun, Client, ClientOptions, Code, Idempotent, NewJob, OnDeath, StoredResult, v1};
+use tokio::sync::{oneshot, watch};
 
-fn remembered(server: &Server) -> u64 {
-    let page = http(&server.address, "GET", "/metrics", "", b"").unwrap().body;
-    let line = page.lines().find(|line| line.starts_with("tenure_remembered_requests ")).unwrap();
-    line.split(' ').nth(1).unwrap().parse().unwrap()
+/// For leases and waits that must not end during a test.
+pub(crate) const HOUR: Duration = Duration::from_secs(3_600);
+/// For a lease that must first survive the pauses of a busy machine, and then expire.
+pub(crate) const SHORT_LEASE: Duration = Duration::from_secs(5);
+
+/// A client whose calls have enough time on a busy machine.
+pub(crate) fn connect(server: &Server) -> Client {
+    Client::with_options([&server.address], ClientOptions::default().timeout(LIMIT)).unwrap()
+}
+
+pub(crate) async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
+    let began = Instant::now();
+    while !is_so().await {
+        assert!(began.elapsed() < LIMIT, "gave up waiting until {what}");
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+}
+
+pub(crate) async fn within_limit<T>(work: impl Future<Output = T>) -> T {
+    tokio::time::timeout(LIMIT, work).await.expect("it hangs")
+}
+
+/// Checks that an attempt stays alive for longer than [`SHORT_LEASE`], by the server's clock.
+pub(crate) async fn outlives_its_lease(records: &Idempotent, key: &str) {
+    until("the attempt is older than its lease", async || match records.begin(key).await {
+        Ok(Begun::InFlight(flight)) => flight.running > SHORT_LEASE + Duration::from_millis(200),
+        other => panic!("heartbeats must extend the lease: {other:?}"),
+    })
+    .await;
 }
 
 /// A server remembers at most 500,000 answers, for ten minutes. If each change of a client took one
@@ -20,7 +45,7 @@ fn remembered(server: &Server) -> u64 {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_busy_client_leaves_little_to_remember() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let queue = client.queue("jobs");
     // After the first answer, the client knows the features of the cluster.
     client.put("first", "1").await.unwrap();
@@ -30,8 +55,8 @@ async fn a_busy_client_leaves_little_to_remember() {
             let client = client.clone();
             puts.spawn(async move { client.put(format!("k{n}"), format!("{round}")).await });
         }
-        puts.join_all().await.into_iter().for_each(|put| drop(put.unwrap()));
         queue.enqueue(NewJob::new("job")).await.unwrap();
+        puts.join_all().await.into_iter().for_each(|put| drop(put.unwrap()));
     }
     few_are_kept(&server, 20).await;
 }
@@ -40,34 +65,34 @@ async fn a_busy_client_leaves_little_to_remember() {
 #[tokio::test(flavor = "multi_thread")]
 async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let [holder, other] = [client.session().await.unwrap(), client.session().await.unwrap()];
+    let client = connect(&server);
+    let [holder, other] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let held = holder.lock("held").await.unwrap();
     // This wait stays open until the end, so later answers in its series cannot be forgotten.
     let waiter = other.clone();
-    let waiting = tokio::spawn(async move { waiter.lock("held").wait(Duration::from_secs(3_600)).await });
-    while client.lock_info("held").await.unwrap().waiter_count == 0 {
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
+    let waiting = tokio::spawn(async move { waiter.lock("held").wait(HOUR).await });
+    until("it waits", async || client.lock_info("held").await.unwrap().waiter_count > 0).await;
     create_pool(&client).await;
-    let check = tenure_client::ServiceCheck::ttl(Duration::from_secs(60));
+    let check = tenure_client::ServiceCheck::ttl(HOUR);
     let registered = client.registry().register("web", "a", "10.0.0.1", 80).check(check).await.unwrap();
     for round in 0..60 {
-        let wait = Duration::from_secs(10);
-        other.lock("free").wait(wait).await.unwrap().release().await.unwrap();
-        other.lock("led").value("x").wait(wait).await.unwrap().release().await.unwrap();
-        client.reserve("pool", 1).wait(wait).await.unwrap().cancel().await.unwrap();
-        client.session().await.unwrap().end().await.unwrap();
         let (key, content) = ("flags".to_owned(), round.to_string());
-        client.change(v1::ConfigPublishRequest { key, content, ..Default::default() }).await.unwrap();
-        registered.set_health(tenure_client::Health::Passing, "").await.unwrap();
-        client.counter("rounds").add(1).await.unwrap();
+        // Requests at the same time share a write to the disk.
+        tokio::join!(
+            async { other.lock("free").wait(LIMIT).await.unwrap().release().await.unwrap() },
+            async { other.lock("led").value("x").wait(LIMIT).await.unwrap().release().await.unwrap() },
+            async { client.reserve("pool", 1).wait(LIMIT).await.unwrap().cancel().await.unwrap() },
+            async { client.session().ttl(HOUR).await.unwrap().end().await.unwrap() },
+            async { client.change(v1::ConfigPublishRequest { key, content, ..Default::default() }).await.unwrap() },
+            async { registered.set_health(tenure_client::Health::Passing, "").await.unwrap() },
+            async { client.counter("rounds").add(1).await.unwrap() },
+        );
     }
     // There were 180 waits and 480 other requests. The server only keeps the long wait, the rest of
     // its series, and answers that are not yet acknowledged.
     few_are_kept(&server, 64 + 20).await;
     held.release().await.unwrap();
-    waiting.await.unwrap().unwrap().release().await.unwrap();
+    within_limit(waiting).await.unwrap().unwrap().release().await.unwrap();
     registered.deregister().await.unwrap();
 }
 
@@ -75,7 +100,7 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
 #[tokio::test(flavor = "multi_thread")]
 async fn all_pages_of_the_past_are_of_the_past() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let mut past = 0;
     for key in ["k/1", "k/2", "k/3", "k/4", "k/5"] {
         past = client.put(key, "old").await.unwrap().revision;
@@ -97,7 +122,7 @@ async fn all_pages_of_the_past_are_of_the_past() {
 #[tokio::test(flavor = "multi_thread")]
 async fn updates_at_the_same_time_are_all_counted() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let visit = |record: Option<&tenure_client::Record>| {
         let visits: u64 = record.and_then(|record| record.value_str()?.parse().ok()).unwrap_or(0);
         Some((visits + 1).to_string().into())
@@ -122,17 +147,10 @@ async fn create_pool(client: &Client) {
     client.change(request).await.unwrap();
 }
 
-async fn few_are_kept(server: &Server, max: u64) {
-    let until = Instant::now() + Duration::from_secs(10);
-    loop {
-        // The metrics are updated about once a second.
-        let kept = remembered(server);
-        if kept > 0 && kept <= max {
-            break;
-        }
-        assert!(Instant::now() < until, "{kept} answers are kept");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+async fn few_are_kept(server: &Server, max: u32) {
+    // The metrics are updated about once a second.
+    let kept = || metric(&server.address, "tenure_remembered_requests ");
+    until(&format!("at most {max} responses are kept"), async || (1.0..=f64::from(max)).contains(&kept())).await;
 }
 
 /// Polls a call once: the request is sent, and the answer is not read.
@@ -143,27 +161,19 @@ async fn start<F: Future>(call: F) -> Pin<Box<F>> {
     call
 }
 
-async fn until(what: &str, is_so: impl AsyncFn() -> bool) {
-    let until = Instant::now() + Duration::from_secs(10);
-    while !is_so().await {
-        assert!(Instant::now() < until, "{what}");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
-}
-
 /// A caller may be dropped after its answer has arrived but before it was read, for example in a
 /// `select!` or an aborted task.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_that_nobody_takes_is_given_back() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let session = client.session().await.unwrap();
+    let client = connect(&server);
+    let session = client.session().ttl(HOUR).await.unwrap();
     create_pool(&client).await;
-    let records = client.idempotent("scope");
+    let records = client.idempotent("scope").attempt_ttl(HOUR);
 
     let lock = start(session.lock("lock").into_future()).await;
     let campaign = start(session.lock("election").value("x").into_future()).await;
-    let hold = start(client.reserve("pool", 1).hold(Duration::from_secs(600)).into_future()).await;
+    let hold = start(client.reserve("pool", 1).hold(HOUR).into_future()).await;
     let begin = start(records.begin("key")).await;
     let is_held = async || client.lock_info("lock").await.unwrap().holder_count > 0;
     let is_led = async || client.lock_info("election").await.unwrap().holder_count > 0;
@@ -171,8 +181,8 @@ async fn a_grant_that_nobody_takes_is_given_back() {
     let is_reserved = async || client.read(pool.clone()).await.unwrap().pool.unwrap().held > 0;
     let is_running = async || records.get("key").await.is_ok_and(|record| record.state == "running");
     until("granted", async || is_held().await && is_led().await && is_reserved().await && is_running().await).await;
-    // By now the answers have arrived.
-    tokio::time::sleep(Duration::from_millis(200)).await;
+    // The response to a later change arrives after theirs, on the same stream.
+    client.put("marker", "x").await.unwrap();
     drop((lock, campaign, hold, begin));
     until("the lock is free", async || !is_held().await).await;
     until("the election has no leader", async || !is_led().await).await;
@@ -185,12 +195,12 @@ async fn a_grant_that_nobody_takes_is_given_back() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_comes_after_its_caller_has_left_is_given_free() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let records = client.idempotent("scope");
+    let client = connect(&server);
+    let records = client.idempotent("scope").attempt_ttl(HOUR);
     let Begun::Granted(first) = records.begin("key").await.unwrap() else { panic!("the key is free") };
-    let patient = records.clone().wait(Duration::from_secs(60));
+    let patient = records.clone().wait(HOUR);
     let waiting = start(patient.begin("key")).await;
-    tokio::time::sleep(Duration::from_millis(300)).await;
+    until("it waits", async || metric(&server.address, "tenure_lock_waiters ") > 0.0).await;
     drop(waiting);
     first.release().await.unwrap();
     until("the key is free", async || {
@@ -205,11 +215,18 @@ async fn a_key_that_comes_after_its_caller_has_left_is_given_free() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_whose_work_is_cut_off_releases_its_lock() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let session = client.session().await.unwrap();
+    let client = connect(&server);
+    let session = client.session().ttl(HOUR).await.unwrap();
     let is_led = async || client.lock_info("election").await.unwrap().holder_count > 0;
-    let work = session.lock("election").lead(|_| std::future::pending::<()>());
-    tokio::time::timeout(Duration::from_millis(500), work).await.unwrap_err();
+    let (leads, is_leading) = oneshot::channel();
+    let work = session.lock("election").lead(|_| {
+        leads.send(()).unwrap();
+        std::future::pending::<()>()
+    });
+    tokio::select! {
+        ended = work => panic!("the work never ends: {ended:?}"),
+        began = is_leading => began.unwrap(),
+    }
     until("the election has no leader", async || !is_led().await).await;
     let same = session.clone();
     let broken = tokio::spawn(async move {
@@ -250,17 +267,17 @@ async fn line(server: String) -> (String, watch::Sender<bool>) {
 async fn a_failed_release_continues_in_the_background() {
     let server = Server::start(&[]);
     let (address, is_up) = line(server.address.clone()).await;
-    let options = ClientOptions::default().timeout(Duration::from_millis(300));
-    let (client, direct) = (Client::with_options([address], options).unwrap(), Client::connect([&server.address]));
-    let direct = direct.await.unwrap();
-    let session = client.session().await.unwrap();
+    // It has the default timeout, which the healthy calls must meet.
+    let (client, direct) = (Client::with_options([address], ClientOptions::default()).unwrap(), connect(&server));
+    let session = client.session().ttl(HOUR).await.unwrap();
     let (failing, left) = (session.lock("failing").await.unwrap(), session.lock("left").await.unwrap());
     let dropped = session.lock("dropped").await.unwrap();
     is_up.send_replace(false);
-    failing.release().await.unwrap_err();
-    tokio::time::timeout(Duration::from_millis(50), left.release()).await.unwrap_err();
+    until("the connections are closed", async || is_up.receiver_count() == 1).await;
+    drop(start(left.release()).await);
     drop(dropped);
-    tokio::time::sleep(Duration::from_secs(1)).await;
+    // This comes last, so that the outage outlasts the timeouts of the other two releases as well.
+    failing.release().await.unwrap_err();
     is_up.send_replace(true);
     for name in ["failing", "left", "dropped"] {
         until(name, async || direct.lock_info(name).await.unwrap().holder_count == 0).await;
@@ -268,12 +285,30 @@ async fn a_failed_release_continues_in_the_background() {
     session.check().unwrap();
 }
 
+/// Commands on a terminal fail fast if no server listens. A busy server is not a reason for that.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_in_a_hurry_waits_for_a_slow_server() {
+    let server = Server::start(&[]);
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let options = ClientOptions::default().timeout(LIMIT).connect_timeout(Duration::from_millis(300)).fail_fast();
+    let client = Client::with_options([listener.local_addr().unwrap().to_string()], options).unwrap();
+    let address = server.address.clone();
+    tokio::spawn(async move {
+        let _silent = listener.accept().await.unwrap();
+        while let Ok((mut near, _)) = listener.accept().await {
+            let mut far = tokio::net::TcpStream::connect(&address).await.unwrap();
+            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+        }
+    });
+    client.put("k", "v").await.unwrap();
+}
+
 /// A paused leader may still believe that it leads.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_former_leader_writes_nothing() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let session = client.session().await.unwrap();
+    let client = connect(&server);
+    let session = client.session().ttl(HOUR).await.unwrap();
     let first = session.lock("scheduler").value("one").await.unwrap();
     client.put("plan", "first").require_lock(&first).await.unwrap();
     let stale = ("scheduler", first.token());
@@ -289,15 +324,10 @@ async fn a_former_leader_writes_nothing() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_attempt_lives_as_long_as_its_work() {
     let server = Server::start(&[]);
-    let client = Client::connect([&server.address]).await.unwrap();
-    let mails = client.idempotent("").attempt_ttl(Duration::from_secs(1)).on_death(OnDeath::Retry);
+    let client = connect(&server);
+    let mails = client.idempotent("").attempt_ttl(SHORT_LEASE).on_death(OnDeath::Retry);
     let run = mails.run("mail=welcome", async |_| {
-        // This takes longer than the lease lasts without heartbeats.
-        let until = Instant::now() + Duration::from_secs(2);
-        while Instant::now() < until {
-            assert!(matches!(mails.begin("mail=welcome").await, Ok(Begun::InFlight(_))));
-            tokio::time::sleep(Duration::from_millis(50)).await;
-        }
+        outlives_its_lease(&mails, "mail=welcome").await;
         Ok(StoredResult::new("sent"))
     });
     let ran = run.await.unwrap();

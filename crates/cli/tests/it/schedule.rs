@@ -1,6 +1,6 @@
 //! Schedules from a shell and over HTTP against a real server.
 
-use std::time::Duration;
+use std::time::SystemTime;
 
 use crate::common::{Server, json, ok, tenure, wait_for};
 use serde_json::Value;
@@ -9,11 +9,14 @@ use serde_json::Value;
 fn schedules_from_a_shell() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let nightly = ["schedule", "put", "nightly", "30 3 * * *", "reports", "full", "--zone", "Asia/Kolkata"];
+    // Half a day from now in that zone, so that no tick comes during the test.
+    let hour = (SystemTime::UNIX_EPOCH.elapsed().unwrap().as_secs() / 3_600 + 17) % 24;
+    let (calendar, time) = (format!("30 {hour} * * *"), format!("T{hour:02}:30:00+05:30"));
+    let nightly = ["schedule", "put", "nightly", &calendar, "reports", "full", "--zone", "Asia/Kolkata"];
     let said = ok(at, &[&nightly[..], &["--no-overlap", "--run-missed", "--header", "a=b"]].concat());
     let lines: Vec<&str> = said.lines().collect();
     assert!(lines[0].starts_with("created at revision ") && lines.len() == 6, "{said}");
-    assert!(lines[1..].iter().all(|line| line.starts_with("next 2") && line.ends_with("T03:30:00+05:30")), "{said}");
+    assert!(lines[1..].iter().all(|line| line.starts_with("next 2") && line.ends_with(&time)), "{said}");
     let seen = json(at, &["schedule", "list", "nightly"])["schedules"][0].clone();
     let revision = seen["revision"].as_str().unwrap();
     assert_eq!((seen["time_zone"].as_str(), seen["paused"].as_bool()), (Some("Asia/Kolkata"), Some(false)), "{seen}");
@@ -26,7 +29,7 @@ fn schedules_from_a_shell() {
     call("schedules:pause");
     let list = ok(at, &["schedule", "list", "night"]);
     let row = list.lines().nth(1).unwrap();
-    assert!(row.starts_with("nightly  30 3 * * *  reports  paused  ") && row.ends_with("  -"), "{list}");
+    assert!(row.starts_with(&format!("nightly  {calendar}  reports  paused  ")) && row.ends_with("  -"), "{list}");
     let job = call("schedules:run")["job"]["id"].clone();
     assert_eq!(json(at, &["queue", "jobs", "reports"])["jobs"][0]["id"], job);
     call("schedules:resume");
@@ -56,11 +59,11 @@ fn a_killed_server_does_no_tick_again() {
     let enqueued = |server: &Server| -> u64 {
         json(&server.address, &["schedule", "list", "s"])["schedules"][0]["enqueued"].as_str().unwrap().parse().unwrap()
     };
-    wait_for("two ticks", Duration::from_secs(10), || enqueued(&server) >= 2);
+    wait_for("two ticks", || enqueued(&server) >= 2);
     server.kill();
     server.start_again(&[]);
     let before = enqueued(&server);
-    wait_for("more ticks", Duration::from_secs(10), || enqueued(&server) >= before + 2);
+    wait_for("more ticks", || enqueued(&server) >= before + 2);
     assert_eq!(server.post("/v1/schedules:pause", r#"{"name":"s"}"#).status, 200);
     let jobs = json(&server.address, &["queue", "jobs", "q"])["jobs"].clone();
     let tick = |job: &Value| job["headers"]["tenure-tick-ms"].as_str().unwrap().parse::<u64>().unwrap();

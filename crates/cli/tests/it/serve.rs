@@ -4,11 +4,9 @@
 use std::fs;
 use std::net::TcpStream;
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::process::Command;
 
-use crate::common::{Server, TENURE, free_address, json, ok, refused, wait_for};
-use rustix::process::{Pid, Signal, kill_process};
+use crate::common::{COMMAND_TIMEOUT, LIMIT, Server, TENURE, free_address, isolated, json, ok, refused, run, wait_for};
 
 #[test]
 fn the_first_lines_say_what_it_is_and_where() {
@@ -53,7 +51,9 @@ fn a_folder_that_others_could_read_is_closed() {
     let data = folder.path().join("data");
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).unwrap();
-    let server = Server::start_in(folder, data, &[]);
+    let mut server = Server::start_in(folder, data, &[]);
+    // A running server may rename a file while it is listed.
+    server.kill();
     let rights = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(rights(&server.data), 0o700);
     for entry in fs::read_dir(&server.data).unwrap() {
@@ -72,30 +72,27 @@ fn the_line_of_member_add_runs_as_printed() {
     let add = |args: &[&str]| {
         let mut command = Command::new(TENURE);
         command.args(args).env("TENURE_ENDPOINTS", &first.address).current_dir(here.path());
-        let output = command.output().unwrap();
+        let output = run(isolated(command.envs([COMMAND_TIMEOUT])), "");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
-    let output = add(&["member", "add", "n1", "--peer", &free_address()]);
+    // The command picks a client port that is free on the host of the peer address. On 127.0.0.1
+    // that could be a port which another test has reserved.
+    let output = add(&["member", "add", "n1", "--peer", &free_address().replace("127.0.0.1", "127.0.0.3")]);
     let line = output.lines().find(|line| line.contains(" serve ")).unwrap();
-    let log = fs::File::create(here.path().join("log")).unwrap();
     let mut shell = Command::new("sh");
-    shell.args(["-c", &format!("exec {line}")]).current_dir(here.path()).stdin(Stdio::null()).stderr(log);
-    let mut second = shell.stdout(Stdio::null()).spawn().unwrap();
+    shell.args(["-c", &format!("exec {line}")]).current_dir(here.path());
+    let mut second = Server::begin_by(&mut shell, here, "");
     let votes = || {
         let list = json(&first.address, &["member", "list"])["members"].clone();
         let is_one =
             |m: &serde_json::Value| m["name"] == "n1" && m["role"].as_str().unwrap().eq_ignore_ascii_case("voter");
         list.as_array().unwrap().iter().any(is_one)
     };
-    let until = Instant::now() + Duration::from_secs(30);
-    while !votes() && Instant::now() < until && second.try_wait().unwrap().is_none() {
-        std::thread::sleep(Duration::from_millis(50));
-    }
-    let is_voter = votes();
-    let _ = second.kill();
-    second.wait().unwrap();
-    assert!(is_voter, "{line}\n{}", fs::read_to_string(here.path().join("log")).unwrap());
+    wait_for("a second voter", || {
+        assert!(second.is_running(), "{line}\n{}", second.log());
+        votes()
+    });
 }
 
 /// After a restart all workers connect at the same time. If the accept queue were full, a client
@@ -106,15 +103,13 @@ fn a_thousand_connections_of_one_moment_are_let_in() {
     let queue: usize = fs::read_to_string("/proc/sys/net/core/somaxconn").unwrap().trim().parse().unwrap();
     let count = ALL.min(queue * 9 / 10);
     let server = Server::start(&[]);
-    let process = Pid::from_raw(server.id().cast_signed()).unwrap();
-    kill_process(process, Signal::STOP).unwrap();
-    // The system accepts connections for a stopped server while the queue has room.
+    server.freeze();
+    // The system accepts connections for a stopped server while the queue has room. Others hang.
     let address = server.address.parse().unwrap();
-    let open: Vec<_> = (0..count).map(|_| TcpStream::connect_timeout(&address, Duration::from_millis(900))).collect();
-    kill_process(process, Signal::CONT).unwrap();
-    let late = open.iter().filter(|stream| stream.is_err()).count();
-    assert_eq!(late, 0, "of {count} connections");
-    wait_for("all to be accepted", Duration::from_secs(10), || server.open_files() > count);
+    let connect = |n| TcpStream::connect_timeout(&address, LIMIT).unwrap_or_else(|e| panic!("connection {n}: {e}"));
+    let _open: Vec<_> = (0..count).map(connect).collect();
+    server.thaw();
+    wait_for("all to be accepted", || server.open_files() > count);
 }
 
 /// `systemctl start` waits for this.
@@ -123,7 +118,7 @@ fn the_first_of_three_members_is_ready_without_the_others() {
     let (folder, socket) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let path = socket.path().join("notify");
     let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
-    systemd.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
+    systemd.set_read_timeout(Some(LIMIT)).unwrap();
     let next_state = || {
         let mut text = [0; 64];
         let length = systemd.recv(&mut text).unwrap();
@@ -133,10 +128,10 @@ fn the_first_of_three_members_is_ready_without_the_others() {
     let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
     let mut first = Command::new(TENURE);
     first.args(["serve", "--listen", &listen, "--peer-listen", &peers[0], "--cluster", &cluster]);
-    let mut first = first.current_dir(folder.path()).env("NOTIFY_SOCKET", &path).stderr(Stdio::null()).spawn().unwrap();
+    first.current_dir(folder.path()).env("NOTIFY_SOCKET", &path);
+    let mut first = Server::begin_by(&mut first, folder, &listen);
     assert_eq!(next_state(), "READY=1");
     TcpStream::connect(&listen).unwrap();
-    kill_process(Pid::from_child(&first), Signal::TERM).unwrap();
+    first.stop();
     assert_eq!(next_state(), "STOPPING=1");
-    assert!(first.wait().unwrap().success());
 }

@@ -3,21 +3,21 @@
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
-use std::process::{Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, Ordering};
+use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, TENURE, free_address, http, json, ok, tenure, wait_for};
+use crate::common::{LIMIT, Server, free_address, http, json, metric, ok, tenure, wait_for};
+use crate::rust_client::{self, HOUR, connect, within_limit};
+use crate::supervise::{Process, tenure_at};
+use rustix::process::Signal;
 use serde_json::{Value, json};
-
-/// Enough time for a few probes, even on a busy machine.
-const LIMIT: Duration = Duration::from_secs(60);
 
 /// An HTTP server that answers every request with a status that can be changed.
 struct Web {
     address: String,
     status: Arc<AtomicU16>,
+    requests: Arc<AtomicU32>,
 }
 
 impl Web {
@@ -25,17 +25,24 @@ impl Web {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let status = Arc::new(AtomicU16::new(200));
-        let own = status.clone();
+        let requests = Arc::new(AtomicU32::new(0));
+        let (own, counted) = (status.clone(), requests.clone());
         std::thread::spawn(move || {
             for stream in listener.incoming() {
                 let mut stream = stream.unwrap();
                 let mut asked = [0; 1024];
                 let _ = stream.read(&mut asked);
+                counted.fetch_add(1, Ordering::Relaxed);
                 let status = own.load(Ordering::Relaxed);
                 let _ = write!(stream, "HTTP/1.1 {status} Said\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
             }
         });
-        Self { address, status }
+        Self { address, status, requests }
+    }
+
+    fn await_more_probes(&self, count: u32) {
+        let wanted = self.requests.load(Ordering::Relaxed) + count;
+        wait_for("more probes", || self.requests.load(Ordering::Relaxed) >= wanted);
     }
 
     fn say(&self, status: u16) {
@@ -53,7 +60,9 @@ fn port(address: &str) -> &str {
 
 /// Every instance of a service, whatever its health.
 fn instances(endpoint: &str, service: &str) -> Vec<Value> {
-    json(endpoint, &["service", "get", service, "--all"])["instances"].as_array().unwrap().clone()
+    let response = http(endpoint, "GET", &format!("/v1/services/{service}?all=true"), "", b"").unwrap();
+    assert_eq!(response.status, 200, "{}", response.body);
+    serde_json::from_str::<Value>(&response.body).unwrap()["instances"].as_array().unwrap().clone()
 }
 
 fn health(endpoint: &str, service: &str, instance: &str) -> String {
@@ -64,7 +73,7 @@ fn health(endpoint: &str, service: &str, instance: &str) -> String {
 
 fn wait_for_health(endpoint: &str, service: &str, instance: &str, expected: &str) {
     let what = format!("{service}/{instance} to be {expected}");
-    wait_for(&what, LIMIT, || health(endpoint, service, instance) == expected);
+    wait_for(&what, || health(endpoint, service, instance) == expected);
 }
 
 /// Makes a call of the registry, which must succeed.
@@ -76,7 +85,7 @@ fn post(server: &Server, call: &str, request: &Value) -> Value {
 
 /// A registration with an HTTP probe every second.
 fn probed(service: &str, web: &Web) -> Value {
-    let check = json!({ "http": {}, "interval_ms": 1_000, "failures_before_critical": 2 });
+    let check = json!({ "http": {}, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 2 });
     let port: u16 = web.port().parse().unwrap();
     json!({ "service": service, "instance": "a", "address": "127.0.0.1", "port": port, "check": check })
 }
@@ -127,15 +136,15 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     let at = server.address.as_str();
     let web = Web::start();
     let register = |instance: &str, port: &str, kind: &str, probe: Value| {
-        let check = json!({ kind: probe, "interval_ms": 1_000, "timeout_ms": 500, "failures_before_critical": 2 });
+        let check = json!({ kind: probe, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 2 });
         let port: u16 = port.parse().unwrap();
         let request =
             json!({ "service": "mix", "instance": instance, "address": "127.0.0.1", "port": port, "check": check });
         post(&server, "register", &request);
     };
     register("http", web.port(), "http", json!({ "path": "/health" }));
-    let tcp = TcpListener::bind("127.0.0.1:0").unwrap();
-    let tcp_address = tcp.local_addr().unwrap().to_string();
+    let tcp_address = free_address();
+    let tcp = TcpListener::bind(&tcp_address).unwrap();
     register("tcp", port(&tcp_address), "tcp", json!({}));
     // Another member serves grpc.health.v1.
     let mut other = Server::start(&[]);
@@ -144,7 +153,7 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
     for instance in ["http", "tcp", "grpc"] {
         wait_for_health(at, "mix", instance, "passing");
     }
-    wait_for("the reason", LIMIT, || {
+    wait_for("the reason", || {
         instances(at, "mix")
             .iter()
             .any(|one| one["instance"] == "unknown" && one["why"].as_str().unwrap().contains("gRPC"))
@@ -152,28 +161,26 @@ fn probes_notice_failures_and_returns_over_http_tcp_and_grpc() {
 
     let revision = || server.get("/v1/services").body;
     web.say(503);
-    wait_for_health(at, "mix", "http", "critical");
+    drop(tcp);
+    other.kill();
+    for instance in ["http", "tcp", "grpc"] {
+        wait_for_health(at, "mix", instance, "critical");
+    }
     let why = instances(at, "mix").into_iter().find(|one| one["instance"] == "http").unwrap()["why"].clone();
     assert!(why.as_str().unwrap().contains("503"), "{why}");
-    drop(tcp);
-    wait_for_health(at, "mix", "tcp", "critical");
-    other.kill();
-    wait_for_health(at, "mix", "grpc", "critical");
     // Probes whose result has not changed write nothing.
-    let (before, from) = (revision(), Instant::now());
-    while from.elapsed() < Duration::from_millis(2_500) {
-        std::thread::sleep(Duration::from_millis(100));
-    }
+    let before = revision();
+    web.await_more_probes(3);
     assert_eq!(revision(), before, "no commit per probe");
 
     web.say(429);
     wait_for_health(at, "mix", "http", "warning");
     web.say(204);
-    wait_for_health(at, "mix", "http", "passing");
     let _tcp = TcpListener::bind(&tcp_address).unwrap();
-    wait_for_health(at, "mix", "tcp", "passing");
     other.start_again(&[]);
-    wait_for_health(at, "mix", "grpc", "passing");
+    for instance in ["http", "tcp", "grpc"] {
+        wait_for_health(at, "mix", instance, "passing");
+    }
 }
 
 #[test]
@@ -182,7 +189,11 @@ fn a_member_without_active_checks_probes_nothing() {
     let web = Web::start();
     let at = server.address.as_str();
     post(&server, "register", &probed("web", &web));
-    std::thread::sleep(Duration::from_millis(1_500));
+    // Another member probes an instance twice that was registered later.
+    let (probing, canary) = (Server::start(&[]), Web::start());
+    post(&probing, "register", &probed("web", &canary));
+    canary.await_more_probes(2);
+    assert_eq!(web.requests.load(Ordering::Relaxed), 0);
     let all = instances(at, "web");
     assert_eq!((&all[0]["health"], &all[0]["why"]), (&json!("CRITICAL"), &json!("not checked yet")));
 }
@@ -201,7 +212,7 @@ fn probes_go_only_where_they_may_and_tell_numbers() {
         }
     });
     let register = |instance: &str, address: &str, port: u16| {
-        let check = json!({ "http": {}, "interval_ms": 1_000, "timeout_ms": 500, "failures_before_critical": 1 });
+        let check = json!({ "http": {}, "interval_ms": 1_000, "timeout_ms": 60_000, "failures_before_critical": 1 });
         json!({ "service": "x", "instance": instance, "address": address, "port": port, "check": check })
     };
     let own = port(&server.address).parse().unwrap();
@@ -223,7 +234,7 @@ fn probes_go_only_where_they_may_and_tell_numbers() {
         let one = all.into_iter().find(|one| one["instance"] == instance).unwrap();
         one["why"].as_str().unwrap().to_owned()
     };
-    wait_for("both to be probed", LIMIT, || ["banner", "own"].iter().all(|one| why(one) != "not checked yet"));
+    wait_for("both to be probed", || ["banner", "own"].iter().all(|one| why(one) != "not checked yet"));
     assert_eq!(why("banner"), "HTTP status 500");
     assert!(why("own").contains("member itself"), "{}", why("own"));
 }
@@ -254,7 +265,7 @@ impl Events {
 fn over_http_with_a_long_poll_and_events() {
     let server = Server::start(&[]);
     let register = |id: &str, more: Value| {
-        let mut body = json!({ "service": "api", "instance": id, "address": "10.0.0.1", "port": 80, "check": { "ttl_ms": 60000 } });
+        let mut body = json!({ "service": "api", "instance": id, "address": "10.0.0.1", "port": 80, "check": { "ttl_ms": 3_600_000 } });
         body.as_object_mut().unwrap().extend(more.as_object().unwrap().clone());
         server.post("/v1/services:register", body.to_string())
     };
@@ -283,14 +294,27 @@ fn over_http_with_a_long_poll_and_events() {
     let from = Instant::now();
     assert_eq!(get(&format!("?after={index}&wait_ms=300"))["index"], seen["index"]);
     assert!(from.elapsed() >= Duration::from_millis(300));
-    let address = server.address.clone();
-    let path = format!("/v1/services/api?after={index}&wait_ms=20000");
-    let waiting = std::thread::spawn(move || http(&address, "GET", &path, "", b"").unwrap());
-    std::thread::sleep(Duration::from_millis(200));
+    let await_streams = |count| {
+        wait_for("the streams", || metric(&server.address, "tenure_watch_streams ") as u32 == count);
+    };
+    let poll = |service: &str| {
+        let now: Value = serde_json::from_str(&server.get(&format!("/v1/services/{service}")).body).unwrap();
+        let path = format!("/v1/services/{service}?after={}&wait_ms=20000", now["index"].as_str().unwrap());
+        let address = server.address.clone();
+        std::thread::spawn(move || http(&address, "GET", &path, "", b"").unwrap().body)
+    };
+    assert_eq!(register("x", json!({ "service": "canary" })).status, 200);
+    await_streams(1);
+    // If the second poll only timed out, this earlier one would be over, too.
+    let canary = poll("canary");
+    await_streams(2);
+    let waiting = poll("api");
+    await_streams(3);
     assert_eq!(register("b", json!({})).status, 200);
-    let polled: Value = serde_json::from_str(&waiting.join().unwrap().body).unwrap();
-    assert_eq!(polled["instances"].as_array().unwrap().len(), 2, "{polled}");
-    assert!(from.elapsed() < Duration::from_secs(15));
+    let count = |body: String| serde_json::from_str::<Value>(&body).unwrap()["instances"].as_array().unwrap().len();
+    assert_eq!(count(waiting.join().unwrap()), 2);
+    assert_eq!(register("y", json!({ "service": "canary" })).status, 200);
+    assert_eq!(count(canary.join().unwrap()), 2, "the poll ended with the change");
     assert_eq!(events.next()["instances"][0]["instance"], "b");
 
     // A heartbeat that changes nothing causes no event. A draining instance leaves the list.
@@ -338,22 +362,22 @@ fn over_http_with_a_long_poll_and_events() {
     assert_eq!(get("?all=true")["index"], before);
 }
 
+/// Runs a script as the instance `j` of the service `job`.
+fn run_job(at: &str, script: &str) -> Process {
+    let words = ["service", "run", "job", "--port", "7", "--instance", "j", "--", "sh", "-c", script];
+    Process::start(tenure_at(at).args(words))
+}
+
 #[test]
 fn a_registered_command() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
-    let run = |command: &str| {
-        let mut run = Command::new(TENURE);
-        run.env("TENURE_ENDPOINTS", at).args(["service", "run", "job", "--port", "7", "--instance", "j", "--"]);
-        run.args(["sh", "-c", command]).stdin(Stdio::null()).spawn().unwrap()
-    };
-    let mut short = run("exit 3");
-    assert_eq!(short.wait().unwrap().code(), Some(3));
+    assert_eq!(run_job(at, "exit 3").wait(), Some(3));
     assert_eq!(health(at, "job", "j"), "absent");
-    let mut long = run("exec sleep 600");
+    let mut long = run_job(at, "exec sleep 600");
     wait_for_health(at, "job", "j", "passing");
-    rustix::process::kill_process(rustix::process::Pid::from_child(&long), rustix::process::Signal::TERM).unwrap();
-    assert_eq!(long.wait().unwrap().code(), Some(128 + 15));
+    long.signal(Signal::TERM);
+    assert_eq!(long.wait(), Some(128 + 15));
     assert_eq!(health(at, "job", "j"), "absent");
 }
 
@@ -374,17 +398,13 @@ fn a_command_starts_without_a_server_and_is_registered_later() {
     let mut server = Server::start(&[]);
     let at = server.address.clone();
     server.kill();
-    let mut run = Command::new(TENURE);
-    run.env("TENURE_ENDPOINTS", &at).args(["service", "run", "job", "--port", "7", "--instance", "j", "--"]);
-    run.args(["sh", "-c", "echo \"$TENURE_INSTANCE,$TENURE_TOKEN\"; exec sleep 600"]);
-    let mut run = run.stdin(Stdio::null()).stdout(Stdio::piped()).spawn().unwrap();
-    let (mut out, mut said) = (BufReader::new(run.stdout.take().unwrap()), String::new());
-    out.read_line(&mut said).unwrap();
-    assert_eq!(said, "j,\n");
+    let mut run = run_job(&at, "echo \"$TENURE_INSTANCE,$TENURE_TOKEN\"; exec sleep 600");
+    wait_for("the command", || !run.stdout().is_empty());
+    assert_eq!(run.stdout(), "j,\n");
     server.start_again(&[]);
     wait_for_health(&at, "job", "j", "passing");
-    rustix::process::kill_process(rustix::process::Pid::from_child(&run), rustix::process::Signal::TERM).unwrap();
-    assert_eq!(run.wait().unwrap().code(), Some(128 + 15));
+    run.signal(Signal::TERM);
+    assert_eq!(run.wait(), Some(128 + 15));
     assert_eq!(health(&at, "job", "j"), "absent");
 }
 
@@ -393,7 +413,7 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     let server = Server::start(&[]);
     let at = server.address.as_str();
     let elsewhere = |more: Value| {
-        let check = json!({ "ttl_ms": 60_000 });
+        let check = json!({ "ttl_ms": 3_600_000 });
         let mut body =
             json!({ "service": "job", "instance": "j", "address": "10.0.0.9", "port": 9, "host": "elsewhere" });
         body.as_object_mut().unwrap().extend([("check".to_owned(), check)]);
@@ -408,20 +428,14 @@ fn both_hosts_learn_that_they_have_registered_the_same_id() {
     assert!(refused.err.contains(" s ago by host `elsewhere`, at 10.0.0.9:9"), "{}", refused.err);
     post(&server, "deregister", &json!({ "service": "job", "instance": "j" }));
     // The same the other way round, until the other one uses force.
-    let mut long = Command::new(TENURE);
-    long.env("TENURE_ENDPOINTS", at).args(["service", "run", "job", "--port", "7", "--instance", "j"]);
-    let mut long = long.args(["--", "sleep", "600"]).stdin(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let long = run_job(at, "exec sleep 600");
     wait_for_health(at, "job", "j", "passing");
     let (status, held) = elsewhere(json!({}));
     assert_eq!((status, &held["code"], &held["facts"]["port"]), (409, &json!("HELD"), &json!("7")), "{held}");
     let token = held["facts"]["token"].clone();
     assert_eq!(elsewhere(json!({ "replace_token": token })).0, 200);
-    let mut said = String::new();
-    let mut lines = std::io::BufReader::new(long.stderr.take().unwrap());
-    std::io::BufRead::read_line(&mut lines, &mut said).unwrap();
-    long.kill().unwrap();
-    long.wait().unwrap();
-    assert!(said.contains("host `elsewhere`, at 10.0.0.9:9") && said.contains("warning"), "{said}");
+    long.await_stderr("host `elsewhere`, at 10.0.0.9:9");
+    assert!(long.stderr().starts_with("warning"));
 }
 
 #[test]
@@ -435,21 +449,18 @@ fn another_member_takes_the_probes_over() {
     members.iter_mut().for_each(Server::await_ready);
     let all = members.iter().map(|member| member.address.as_str()).collect::<Vec<_>>().join(",");
     let web = Web::start();
+    // On a busy machine an election may come at any time, and then requests are refused.
+    let shows = |health: &str| tenure(&all, &["service", "get", "web", "--all", "-o", "json"]).out.contains(health);
     let register = || members[0].post("/v1/services:register", probed("web", &web).to_string());
-    wait_for("a registration", LIMIT, || register().status == 200);
-    wait_for_health(&all, "web", "a", "passing");
+    wait_for("a registration", || register().status == 200 || shows("PASSING"));
+    wait_for("the first probe", || shows("PASSING"));
 
-    let list = json(&all, &["member", "list"]);
-    let leader = list["members"].as_array().unwrap().iter().find(|member| member["leader"] == true).unwrap();
-    let place: usize = leader["name"].as_str().unwrap()[1..].parse().unwrap();
-    members[place].kill();
+    let is_leader = |member: &Server| metric(&member.address, "etcd_server_is_leader ") > 0.0;
+    wait_for("a leader to kill", || members.iter_mut().find(|member| is_leader(member)).map(Server::kill).is_some());
     web.say(500);
-    wait_for("another member to notice", LIMIT, || {
-        let said = tenure(&all, &["service", "get", "web", "--all", "-o", "json"]);
-        said.code == 0 && said.out.contains("CRITICAL")
-    });
+    wait_for("another member to notice", || shows("CRITICAL"));
     web.say(200);
-    wait_for_health(&all, "web", "a", "passing");
+    wait_for("the recovery", || shows("PASSING"));
 }
 
 /// The instances of a cache, with their tokens.
@@ -476,12 +487,13 @@ async fn until(cache: &mut tenure_client::ServiceCache, expected: &[(&str, u64)]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_registration_comes_back_and_a_cache_keeps_what_it_knows() {
     let mut server = Server::start(&[]);
-    let client = tenure_client::Client::connect([&server.address]).await.unwrap();
+    let client = connect(&server);
     let registry = client.registry();
 
-    let check = tenure_client::ServiceCheck::ttl(Duration::from_secs(3));
+    // The client notices a removal with its next heartbeat, after a third of the TTL.
+    let check = tenure_client::ServiceCheck::ttl(Duration::from_secs(9));
     let kept = registry.register("svc", "a-kept", "10.0.0.1", 1).check(check).await.unwrap();
-    let session = client.session().await.unwrap();
+    let session = client.session().ttl(HOUR).await.unwrap();
     let bound = registry.register("svc", "b-bound", "10.0.0.2", 2).session(&session).await.unwrap();
     let mut cache = registry.follow("svc").await.unwrap();
     until(&mut cache, &[("a-kept", kept.token()), ("b-bound", bound.token())]).await;
@@ -491,22 +503,20 @@ async fn a_registration_comes_back_and_a_cache_keeps_what_it_knows() {
     let before = kept.token();
     post(&server, "deregister", &json!({ "service": "svc", "instance": "a-kept" }));
     server.post("/v1/sessions:end", json!({ "id": session.id().to_string() }).to_string());
-    session.lost().await;
+    within_limit(session.lost()).await;
     bound.leave_on_drop();
-    let next = client.session().await.unwrap();
+    let next = client.session().ttl(HOUR).await.unwrap();
     let bound = registry.register("svc", "b-bound", "10.0.0.2", 2).session(&next).await.unwrap();
-    let deadline = Instant::now() + LIMIT;
-    while kept.token() == before {
-        assert!(Instant::now() < deadline, "it is not registered again");
-        tokio::time::sleep(Duration::from_millis(20)).await;
-    }
+    rust_client::until("it is registered again", async || kept.token() != before).await;
     assert!(kept.token() > before);
     until(&mut cache, &[("a-kept", kept.token()), ("b-bound", bound.token())]).await;
 
     // During an outage the cache keeps its instances. Afterwards it gets the changes.
     let last = known(&cache);
     server.kill();
-    assert!(registry.find("svc").await.is_err());
+    let options = tenure_client::ClientOptions::default().timeout(Duration::from_secs(1));
+    let hasty = tenure_client::Client::with_options([&server.address], options).unwrap();
+    assert!(hasty.registry().find("svc").await.is_err());
     assert_eq!(known(&cache), last);
     server.start_again(&[]);
     let third = client.registry().register("svc", "c-new", "10.0.0.3", 3).session(&next).await;

@@ -2,18 +2,15 @@
 //! our clients continue at another member.
 
 use std::fs;
-use std::io::{Read as _, Write as _};
+use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
 use std::path::PathBuf;
 use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
-use std::time::Duration;
 
-use crate::common::{Answer, Server, TENURE, free_address, http, wait_for};
-
-const LIMIT: Duration = Duration::from_secs(60);
+use crate::common::{Answer, LIMIT, Server, TENURE, free_address, http, isolated, metric, wait_for};
 
 /// The connections to one member, which can be cut.
 struct Wire {
@@ -30,11 +27,12 @@ impl Wire {
         let (cut, open) = (is_cut.clone(), sockets.clone());
         std::thread::spawn(move || {
             for incoming in listener.incoming().flatten() {
+                // With this lock, no connection can slip in between the check and the cut.
+                let mut open = open.lock().unwrap();
                 if cut.load(Ordering::SeqCst) {
                     return;
                 }
                 let Ok(outgoing) = TcpStream::connect(&member) else { continue };
-                let mut open = open.lock().unwrap();
                 for (from, to) in [(&incoming, &outgoing), (&outgoing, &incoming)] {
                     let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
                     open.push(from.try_clone().unwrap());
@@ -90,7 +88,7 @@ impl Group {
         let id = POSTED.fetch_add(1, Ordering::Relaxed);
         let body = format!(r#"{{"request":{{"uuid":"{id:032x}"}},{}"#, &body[1..]);
         let mut answered = String::new();
-        wait_for(path, LIMIT, || {
+        wait_for(path, || {
             let answer = self.servers[1].post(path, &body);
             answered = answer.body;
             assert!(matches!(answer.status, 200 | 503), "{path}: {answered}");
@@ -113,7 +111,8 @@ impl Follower {
     fn start(group: &Group, name: &str, args: &[&str]) -> Self {
         let file = group.servers[0].folder.path().join(name);
         let out = fs::File::create(&file).unwrap();
-        let process = Command::new(TENURE)
+        let process = isolated(&mut Command::new(TENURE))
+            .env("TENURE_COMMAND_TIMEOUT", "60s")
             .args(args)
             .env("TENURE_ENDPOINTS", format!("{},{}", group.first(), group.rest()))
             .stdin(Stdio::null())
@@ -129,7 +128,7 @@ impl Follower {
     }
 
     fn await_word(&self, word: &str) {
-        wait_for(&format!("{word} in {}", self.file.display()), LIMIT, || self.printed().contains(word));
+        wait_for(&format!("{word} in {}", self.file.display()), || self.printed().contains(word));
     }
 }
 
@@ -144,7 +143,7 @@ impl Drop for Follower {
 fn our_clients_continue_when_their_member_is_cut_off() {
     continue_elsewhere(|group| {
         group.wire.cut();
-        wait_for("the first member to notice", LIMIT, || group.servers[0].get("/readyz").status != 200);
+        wait_for("the first member to notice", || group.servers[0].get("/readyz").status != 200);
     });
 }
 
@@ -192,10 +191,34 @@ fn continue_elsewhere(lose: impl FnOnce(&Group)) {
     }
 }
 
-/// Makes a call that stays open, on its own thread.
-fn open(group: &Group, verb: &'static str, path: &str, headers: &'static str, body: &str) -> JoinHandle<Answer> {
-    let (address, path, body) = (group.first().to_owned(), path.to_owned(), body.to_owned());
-    std::thread::spawn(move || http(&address, verb, &path, headers, body.as_bytes()).unwrap())
+/// A call that stays open at the first member, on its own thread.
+struct OpenCall {
+    /// Verb, path, headers and body.
+    request: [&'static str; 4],
+    thread: JoinHandle<Answer>,
+}
+
+impl OpenCall {
+    fn start(group: &Group, request: [&'static str; 4]) -> Self {
+        let (address, [verb, path, headers, body]) = (group.first().to_owned(), request);
+        let thread = std::thread::spawn(move || http(&address, verb, path, headers, body.as_bytes()).unwrap());
+        Self { request, thread }
+    }
+
+    /// On a busy machine the members can lose their leader by themselves, and a poll or a receive
+    /// can time out. Then this makes the call again.
+    fn keep_open(&mut self, group: &Group) {
+        if self.thread.is_finished() {
+            let ended = std::mem::replace(self, Self::start(group, self.request)).response();
+            let reasons = ["NO_QUORUM", "no leader", r#""events":[]"#, r#""jobs":[]"#];
+            let is_expected = ended.status == 503 || reasons.iter().any(|reason| ended.body.contains(reason));
+            assert!(is_expected, "{:?}: {ended:?}", self.request);
+        }
+    }
+
+    fn response(self) -> Answer {
+        self.thread.join().unwrap()
+    }
 }
 
 #[test]
@@ -204,54 +227,57 @@ fn every_door_of_a_cut_off_member_says_so() {
     group.post("/v1/sessions:create", r#"{"id":"7","ttl_ms":"300000"}"#);
     group.post("/v1/locks:acquire", r#"{"name":"l","session":"7"}"#);
     let events = "accept: text/event-stream\r\n";
-    let lines: Vec<(&str, JoinHandle<Answer>)> = [
+    let mut lines: Vec<OpenCall> = [
         "/v1/watch?key=a",
         "/v1/watch?kind=lock&prefix=true",
         "/v1/configs:watch?key=app",
         "/v1/services:watch?service=web",
     ]
     .into_iter()
-    .flat_map(|path| [(path, open(&group, "GET", path, "", "")), (path, open(&group, "GET", path, events, ""))])
+    .flat_map(|path| ["", events].map(|headers| OpenCall::start(&group, ["GET", path, headers, ""])))
     .collect();
-    let waits = r#"{"name":"l","session":"7","owner_id":"other","wait_ms":"60000"}"#;
-    let receive = r#"{"queues":["q"],"wait_ms":"20000"}"#;
-    let lock = open(&group, "POST", "/v1/locks:acquire", "", waits);
-    let job = open(&group, "POST", "/v1/queues:receive", "", receive);
+    let id = "idempotency-key: 0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d\r\n";
+    let mut waits = [
+        ["POST", "/v1/locks:acquire", id, r#"{"name":"l","session":"7","owner_id":"other","wait_ms":"300000"}"#],
+        ["POST", "/v1/queues:receive", "", r#"{"queues":["q"],"wait_ms":"20000"}"#],
+        ["GET", "/v1/watch:poll?key=a&resume=1", "", ""],
+    ]
+    .map(|request| OpenCall::start(&group, request));
     let create = r#"{"create_request":{"key":"YQ=="}}"#;
-    let poll = open(&group, "GET", "/v1/watch:poll?key=a&resume=1", "", "");
-    let etcd = open(&group, "POST", "/v3/watch", "grpc-metadata-hasleader: true\r\n", create);
+    let mut etcd = OpenCall::start(&group, ["POST", "/v3/watch", "grpc-metadata-hasleader: true\r\n", create]);
     // A stream that does not require a leader stays open, as in etcd.
     let mut patient = TcpStream::connect(group.first()).unwrap();
     let length = create.len();
     write!(patient, "POST /v3/watch HTTP/1.1\r\nhost: x\r\ncontent-length: {length}\r\n\r\n{create}").unwrap();
-    patient.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
-    wait_for("the wait for the lock", LIMIT, || group.servers[1].get("/v1/locks/l").body.contains("other"));
-    wait_for("the streams to be open", LIMIT, || {
-        let page = group.servers[0].get("/metrics").body;
-        let open = page.lines().find_map(|line| line.strip_prefix("tenure_watch_streams "));
-        open.and_then(|count| count.parse::<f64>().ok()).is_some_and(|count| count >= 11.0)
+    patient.set_read_timeout(Some(LIMIT)).unwrap();
+    let mut text = String::new();
+    while !text.contains("created") {
+        let mut buffer = [0; 4096];
+        let len = patient.read(&mut buffer).unwrap();
+        assert!(len > 0, "it is closed: {text}");
+        text.push_str(&String::from_utf8_lossy(&buffer[..len]));
+    }
+    wait_for("the streams and the wait for the lock", || {
+        lines.iter_mut().chain(&mut waits).chain([&mut etcd]).for_each(|call| call.keep_open(&group));
+        group.servers[1].get("/v1/locks/l").body.contains("other")
+            && metric(group.first(), "tenure_watch_streams ") >= 11.0
     });
 
     group.servers[1].kill();
     group.servers[2].kill();
-    for (path, answer) in lines {
-        let answer = answer.join().unwrap();
-        assert!(answer.status == 200 && answer.body.contains("NO_QUORUM"), "{path}: {answer:?}");
+    for line in lines {
+        let (request, answer) = (line.request, line.response());
+        assert!(answer.status == 200 && answer.body.contains("NO_QUORUM"), "{request:?}: {answer:?}");
     }
-    let answer = etcd.join().unwrap();
+    let answer = etcd.response();
     assert!(answer.body.contains("etcdserver: no leader"), "{answer:?}");
-    for waited in [lock, job, poll] {
-        let answer = waited.join().unwrap();
+    for answer in waits.map(OpenCall::response) {
         assert!(answer.status == 503 && answer.body.contains("NO_QUORUM"), "{answer:?}");
     }
-    let mut buffer = [0; 4096];
-    let mut text = String::new();
-    while let Ok(len @ 1..) = patient.read(&mut buffer) {
-        text.push_str(&String::from_utf8_lossy(&buffer[..len]));
-    }
-    assert!(text.contains("created") && !text.contains("error"), "{text}");
-    let end = patient.read(&mut buffer).unwrap_err().kind();
-    assert!(matches!(end, std::io::ErrorKind::WouldBlock | std::io::ErrorKind::TimedOut), "it is closed: {end}");
+    // The other streams have ended, but this one is open and has no error.
+    patient.set_nonblocking(true).unwrap();
+    let end = patient.read_to_string(&mut text);
+    assert!(end.is_err_and(|error| error.kind() == ErrorKind::WouldBlock) && !text.contains("error"), "{text}");
 
     // New calls are refused immediately. A browser gets the error as an event, because otherwise it
     // would not reconnect.

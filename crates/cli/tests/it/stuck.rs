@@ -5,15 +5,20 @@
 //! its data folder. Releases do not do that.
 
 use std::path::Path;
-use std::time::Duration;
 
-use crate::common::{Server, free_address, ok, tenure, wait_for};
+use crate::common::{STABLE_LEADER, Server, free_address, http, ok, tenure, wait_for};
 
 const POISON: &str = "poisoned-value";
-const LIMIT: Duration = Duration::from_secs(60);
 
 fn poison(data: &Path) {
     std::fs::write(data.join(".poison"), POISON).unwrap();
+}
+
+/// Sends the write once. The command line would keep retrying it after the member has crashed.
+fn put_poison(server: &Server) {
+    let body = format!(r#"{{"key":"bad","value":"{POISON}"}}"#);
+    let response = http(&server.address, "POST", "/v1/kv:put", "", body.as_bytes());
+    assert!(!response.is_ok_and(|response| response.status == 200));
 }
 
 fn log(data: &Path, args: &[&str]) -> crate::common::Said {
@@ -33,7 +38,7 @@ fn an_entry_that_ends_the_member_is_left_out() {
     server.stop();
     poison(&server.data);
     server.start_again(&[]);
-    assert_ne!(tenure(&server.address, &["put", "bad", POISON, "--command-timeout", "1s"]).code, 0);
+    put_poison(&server);
     assert_ne!(server.await_end().0, 0);
 
     server.begin_again(&[]);
@@ -70,21 +75,21 @@ fn all_members_leave_out_the_same() {
     let named_at: Vec<(String, String)> = (0..3).map(|n| (format!("n{n}"), free_address())).collect();
     let cluster: Vec<String> = named_at.iter().map(|(name, peer)| format!("{name}={peer}")).collect();
     let cluster = cluster.join(",");
-    let flags = |n: usize| ["--name", &named_at[n].0, "--peer-listen", &named_at[n].1, "--cluster", &cluster];
-    let mut servers: Vec<Server> = (0..3).map(|n| Server::begin(&flags(n))).collect();
+    let flags =
+        |n: usize| ["--name", &named_at[n].0, "--peer-listen", &named_at[n].1, "--cluster", &cluster, STABLE_LEADER];
+    // Elections do no harm to the first write, so it need not wait for a stable leader.
+    let mut servers: Vec<Server> = (0..3).map(|n| Server::begin(&flags(n)[..6])).collect();
     servers.iter_mut().for_each(Server::await_ready);
-    ok(&servers[0].address, &["put", "before", "1"]);
+    wait_for("the first write", || tenure(&servers[0].address, &["put", "before", "1"]).code == 0);
     for server in &mut servers {
         server.kill();
         poison(&server.data);
     }
     (0..3).for_each(|n| servers[n].begin_again(&flags(n)));
     servers.iter_mut().for_each(Server::await_ready);
-    tenure(&servers[0].address, &["put", "bad", POISON, "--command-timeout", "1s"]);
+    put_poison(&servers[0]);
     // The last member may lose the majority before it applies the entry.
-    wait_for("the end of a majority", LIMIT, || {
-        servers.iter_mut().map(Server::is_running).filter(|runs| !runs).count() >= 2
-    });
+    wait_for("the end of a majority", || servers.iter_mut().map(Server::is_running).filter(|runs| !runs).count() >= 2);
     let dead = (0..3).find(|n| !servers[*n].is_running()).unwrap();
     servers[dead].begin_again(&flags(dead));
     let index = named(&servers[dead].await_end().1);

@@ -11,32 +11,111 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, TENURE, hearing, json, ok, tenure, wait_for};
+use crate::common::{
+    COMMAND_TIMEOUT, Server, TENURE, assert_fast, hearing, isolated, json, metric, ok, tenure, wait_for,
+};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
+use tempfile::NamedTempFile;
 
-const LIMIT: Duration = Duration::from_secs(20);
+// ---- For all tests of commands that run in the background ----
+
+/// For a lease that must first survive the pauses of a busy machine, and then expire.
+pub(crate) const SHORT_TTL: &str = "5s";
+/// For commands that must give up on a server that is gone.
+pub(crate) const DEFAULT_TIMEOUT: (&str, &str) = ("TENURE_COMMAND_TIMEOUT", "5s");
+
+/// A `tenure` for this server. Its timeout is long enough that a slow server still gets the last
+/// request, such as a release.
+pub(crate) fn tenure_at(address: &str) -> Command {
+    let mut command = hearing();
+    command.env("TENURE_ENDPOINTS", address).env("TENURE_COMMAND_TIMEOUT", "60s").stdin(Stdio::null());
+    command
+}
+
+/// A process whose output goes to files. It is killed when this is dropped.
+pub(crate) struct Process {
+    pub(crate) child: Child,
+    output: [NamedTempFile; 2],
+}
+
+impl Process {
+    pub(crate) fn start(command: &mut Command) -> Self {
+        Self::start_with(command, |command| command)
+    }
+
+    /// `redirect` may send the output elsewhere.
+    pub(crate) fn start_with(command: &mut Command, redirect: impl FnOnce(&mut Command) -> &mut Command) -> Self {
+        let output = [(); 2].map(|()| NamedTempFile::new().unwrap());
+        command.stdout(output[0].reopen().unwrap()).stderr(output[1].reopen().unwrap());
+        let child = redirect(command).spawn().unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
+        Self { child, output }
+    }
+
+    pub(crate) fn stdout(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.output[0]).unwrap()).into_owned()
+    }
+
+    pub(crate) fn stderr(&self) -> String {
+        String::from_utf8_lossy(&fs::read(&self.output[1]).unwrap()).into_owned()
+    }
+
+    pub(crate) fn await_stderr(&self, text: &str) {
+        wait_for(&format!("`{text}` on standard error"), || self.stderr().contains(text));
+    }
+
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.child), signal).unwrap();
+    }
+
+    /// Waits for its end, and returns its exit code, or `None` if a signal killed it.
+    pub(crate) fn wait(&mut self) -> Option<i32> {
+        wait_for("the end of a process", || self.child.try_wait().unwrap().is_some());
+        self.child.wait().unwrap().code()
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.child.kill();
+        let status = self.child.wait();
+        if std::thread::panicking() {
+            eprintln!("process {}: {status:?}\n{}{}", self.child.id(), self.stdout(), self.stderr());
+        }
+    }
+}
+
+/// The state letter of a process, or `None` if it is gone.
+fn state(pid: &str) -> Option<char> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit(')').next()?.trim().chars().next()
+}
+
+pub(crate) fn lives(pid: &str) -> bool {
+    !matches!(state(pid), None | Some('Z' | 'X'))
+}
+
+// ---- The supervisor ----
 
 /// Each way to run a command, up to the `--`. `queue work` is separate, because it gives its job
 /// back when it ends.
 const COMMANDS: [&[&str]; 5] = [
-    &["lock", "l", "--ttl", "5s"],
-    &["elect", "e", "--ttl", "5s"],
-    &["once", "type=a", "--ttl", "5s"],
-    &["reserve", "seats", "1"],
+    &["lock", "l", "--ttl", "1h"],
+    &["elect", "e", "--ttl", "1h"],
+    &["once", "type=a", "--ttl", "1h"],
+    &["reserve", "seats", "1", "--ttl", "1h"],
     &["service", "run", "web", "--port", "80"],
 ];
 const SERVICE: &[&str] = COMMANDS[4];
 const WORKER: &[&str] = &["queue", "work", "q"];
 
-/// A command with a child, a grandchild, an orphan, and a process in another session. It waits for
-/// the file `go`.
+/// A command with a child, a grandchild, an orphan, and a process in another session.
 const FAMILY: &str = "
     sh -c 'echo $$ > child; sleep 600 & echo $! > grandchild; wait' &
     sh -c 'sleep 600 & echo $! > orphan'
     setsid sh -c 'echo $$ > outside; exec sleep 600' &
     until [ -s child ] && [ -s grandchild ] && [ -s orphan ] && [ -s outside ]; do sleep 0.02; done
     echo $$ > command
-    until [ -e go ]; do sleep 0.02; done";
+    exec sleep 600";
 const MEMBERS: [&str; 5] = ["command", "child", "grandchild", "orphan", "outside"];
 
 /// Runs commands in their own folder, with a server.
@@ -45,7 +124,7 @@ struct Run<'a> {
     folder: Folder,
 }
 
-/// A folder that kills the processes of a failed test: they would hold its output open.
+/// A folder that kills the processes that a test leaves behind.
 struct Folder(tempfile::TempDir);
 
 impl Folder {
@@ -61,7 +140,11 @@ impl Folder {
 impl Drop for Folder {
     fn drop(&mut self) {
         for pid in MEMBERS.iter().filter_map(|name| Pid::from_raw(self.read(name).parse().ok()?)) {
-            let _ = kill_process(pid, Signal::KILL);
+            // The id of a process that has ended may belong to another test by now.
+            let directory = fs::read_link(format!("/proc/{}/cwd", pid.as_raw_pid()));
+            if directory.is_ok_and(|directory| directory.file_name() == self.path().file_name()) {
+                let _ = kill_process(pid, Signal::KILL);
+            }
         }
     }
 }
@@ -72,12 +155,15 @@ impl<'a> Run<'a> {
     }
 
     fn command(&self, words: &[&str], script: &str) -> Command {
-        let mut command = hearing();
+        let mut command = tenure_at(&self.server.address);
         command.args(words).args(["--", "sh", "-c", script]).current_dir(self.folder.path());
-        command.env("TENURE_ENDPOINTS", &self.server.address).stdin(Stdio::null());
         // A shell at a terminal also gives each command its own group.
         command.process_group(0);
         command
+    }
+
+    fn start(&self, words: &[&str], script: &str) -> Process {
+        Process::start(&mut self.command(words, script))
     }
 
     fn read(&self, name: &str) -> String {
@@ -85,7 +171,7 @@ impl<'a> Run<'a> {
     }
 
     fn await_file(&self, name: &str) -> String {
-        wait_for(name, LIMIT, || !self.read(name).is_empty());
+        wait_for(name, || !self.read(name).is_empty());
         self.read(name)
     }
 
@@ -99,17 +185,8 @@ impl<'a> Run<'a> {
     }
 }
 
-fn send(child: &Child, signal: Signal) {
-    kill_process(Pid::from_child(child), signal).unwrap();
-}
-
-fn lives(pid: &str) -> bool {
-    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    stat.rsplit(')').next().is_some_and(|fields| !matches!(fields.trim().chars().next(), None | Some('Z')))
-}
-
 fn wait_for_end_of(family: &[String], why: &str) {
-    wait_for(why, LIMIT, || !family.iter().any(|pid| lives(pid)));
+    wait_for(why, || !family.iter().any(|pid| lives(pid)));
 }
 
 fn with_pool() -> Server {
@@ -121,25 +198,23 @@ fn with_pool() -> Server {
 /// A stopped supervisor cannot end commands whose lease has expired.
 #[test]
 fn v2_ctrl_z_stops_what_ignores_it() {
+    // It waits with a built-in command: a shell that is inside `vfork` is never shown as stopped.
     const SCRIPT: &str = "
         trap '' TSTP
         setsid sh -c 'echo $$ > outside; exec sleep 600' &
         echo $$ > command
-        until [ -e go ]; do sleep 0.02; done";
+        read line";
     let server = Server::start(&[]);
     let run = Run::new(&server);
-    let mut supervisor = run.command(&["lock", "l", "--ttl", "60s"], SCRIPT).spawn().unwrap();
-    let pids = [run.await_file("command"), run.await_file("outside"), supervisor.id().to_string()];
-    let is_stopped = |pid: &String| {
-        let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
-        stat.rsplit(')').next().unwrap().trim().starts_with('T')
-    };
-    send(&supervisor, Signal::TSTP);
-    wait_for("all to stop", LIMIT, || pids.iter().all(is_stopped));
-    send(&supervisor, Signal::CONT);
-    wait_for("all to continue", LIMIT, || !pids.iter().any(is_stopped));
-    run.write("go");
-    assert!(supervisor.wait().unwrap().success());
+    let mut supervisor = Process::start(run.command(COMMANDS[0], SCRIPT).stdin(Stdio::piped()));
+    let pids = [run.await_file("command"), run.await_file("outside"), supervisor.child.id().to_string()];
+    let is_stopped = |pid: &String| state(pid).unwrap() == 'T';
+    supervisor.signal(Signal::TSTP);
+    wait_for("all to stop", || pids.iter().all(is_stopped));
+    supervisor.signal(Signal::CONT);
+    wait_for("all to continue", || !pids.iter().any(is_stopped));
+    supervisor.child.stdin.take().unwrap().write_all(b"go\n").unwrap();
+    assert_eq!(supervisor.wait(), Some(0));
 }
 
 #[test]
@@ -149,16 +224,16 @@ fn v1_nothing_outlives_its_supervisor() {
         ok(&server.address, &["queue", "put", "q", "x"]);
         let runs = COMMANDS.into_iter().chain((signal != Signal::TERM).then_some(WORKER)).map(|words| {
             let run = Run::new(&server);
-            let child = run.command(words, FAMILY).stderr(Stdio::null()).spawn().unwrap();
+            let child = run.start(words, FAMILY);
             (words[0], run, child)
         });
         let runs: Vec<_> = runs.collect();
         for (name, run, mut supervisor) in runs {
             let family = run.family();
             assert!(family.iter().all(|pid| lives(pid)), "{name}: {family:?}");
-            send(&supervisor, signal);
-            let status = supervisor.wait().unwrap();
-            wait_for_end_of(&family, &format!("the end of what `{name}` ran, after {signal:?}: {status}"));
+            supervisor.signal(signal);
+            let code = supervisor.wait();
+            wait_for_end_of(&family, &format!("the end of what `{name}` ran, after {signal:?}: {code:?}"));
         }
     }
 }
@@ -168,10 +243,10 @@ fn v1_nothing_outlives_its_supervisor() {
 fn v1_nothing_outlives_a_group_that_is_killed_as_a_whole() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
-    let mut supervisor = run.command(COMMANDS[0], FAMILY).spawn().unwrap();
+    let mut supervisor = run.start(COMMANDS[0], FAMILY);
     let family = run.family();
-    kill_process_group(Pid::from_child(&supervisor), Signal::KILL).unwrap();
-    supervisor.wait().unwrap();
+    kill_process_group(Pid::from_child(&supervisor.child), Signal::KILL).unwrap();
+    supervisor.wait();
     wait_for_end_of(&family, "the end of the command");
 }
 
@@ -179,18 +254,17 @@ fn v1_nothing_outlives_a_group_that_is_killed_as_a_whole() {
 fn v1_the_keeper_alone_may_be_killed_too() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
-    let mut supervisor = run.command(COMMANDS[0], FAMILY).stderr(Stdio::piped()).spawn().unwrap();
+    let mut supervisor = run.start(COMMANDS[0], FAMILY);
     let family = run.family();
-    let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", supervisor.id()));
     let parent = |pid: &str| {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat")).unwrap();
         stat.rsplit(')').next().unwrap().split_whitespace().nth(1).unwrap().to_owned()
     };
     let keeper = parent(&family[0]);
-    assert_eq!(parent(&keeper), supervisor.id().to_string(), "{children:?}");
+    assert_eq!(parent(&keeper), supervisor.child.id().to_string());
     kill_process(Pid::from_raw(keeper.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
     wait_for_end_of(&family, "the end of the command");
-    assert_eq!(supervisor.wait().unwrap().code(), Some(76));
+    assert_eq!(supervisor.wait(), Some(76));
 }
 
 /// Ctrl-C at a terminal sends the signal to the supervisor's whole group.
@@ -200,29 +274,32 @@ fn v3_a_signal_arrives_once() {
     for words in COMMANDS {
         let run = Run::new(&server);
         let script = "trap 'echo int >> received' INT; echo x > up; until [ -e go ]; do sleep 0.02; done; exit 5";
-        let mut supervisor = run.command(words, script).spawn().unwrap();
+        let mut supervisor = run.start(words, script);
         run.await_file("up");
-        kill_process_group(Pid::from_child(&supervisor), Signal::INT).unwrap();
+        kill_process_group(Pid::from_child(&supervisor.child), Signal::INT).unwrap();
         run.await_file("received");
         run.write("go");
-        assert_eq!(supervisor.wait().unwrap().code(), Some(5), "{words:?}");
+        assert_eq!(supervisor.wait(), Some(5), "{words:?}");
         assert_eq!(run.read("received"), "int", "{words:?}");
     }
 }
 
 /// Starts a shell with this line in a new terminal, and types into it.
-fn type_into(run: &Run, line: &str, typed: &str) -> (Child, std::process::ChildStdin) {
-    let mut terminal = Command::new("script");
-    terminal.args(["-qec", line, "/dev/null"]).current_dir(run.folder.path()).env("SHELL", "/bin/bash");
-    terminal.env("TENURE_ENDPOINTS", &run.server.address).stdout(Stdio::null()).stdin(Stdio::piped());
-    let mut terminal = terminal.spawn().unwrap();
-    let mut keys = terminal.stdin.take().unwrap();
+fn type_into(run: &Run, line: &str, typed: &str) -> (Process, std::process::ChildStdin) {
+    let mut terminal = Command::new("env");
+    isolated(&mut terminal).args(["--default-signal=INT", "script", "-qefc", line, "/dev/null"]);
+    terminal.current_dir(run.folder.path()).env("SHELL", "/bin/bash").env("TERM", "xterm");
+    terminal.env("TENURE_ENDPOINTS", &run.server.address).envs([COMMAND_TIMEOUT]).stdin(Stdio::piped());
+    assert!(Command::new("script").arg("--version").output().is_ok(), "this test needs the program `script`");
+    let mut terminal = Process::start(&mut terminal);
+    let mut keys = terminal.child.stdin.take().unwrap();
     keys.write_all(typed.as_bytes()).unwrap();
     (terminal, keys)
 }
 
 /// `sudo` and `ssh` ask for passwords like this. The next program gets the terminal back.
 #[test]
+#[ignore = "needs script"]
 fn v6_a_command_can_ask_a_question() {
     const ASK: &str = "stty -echo; read one; read two < /dev/tty; stty echo; echo $one $two > received";
     let server = with_pool();
@@ -236,13 +313,14 @@ fn v6_a_command_can_ask_a_question() {
         (words, run, terminal)
     });
     for (words, run, (mut terminal, _keys)) in all.collect::<Vec<_>>() {
-        wait_for(&format!("{words:?}"), LIMIT, || terminal.try_wait().unwrap().is_some());
+        terminal.wait();
         assert_eq!((run.read("received").as_str(), run.read("after").as_str()), ("a b", "c"), "{words:?}");
     }
 }
 
 /// Ctrl-C and Ctrl-Z reach the command in the foreground.
 #[test]
+#[ignore = "needs script"]
 fn v6_ctrl_c_ends_a_command_that_has_asked() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
@@ -251,71 +329,71 @@ fn v6_ctrl_c_ends_a_command_that_has_asked() {
     let (mut terminal, mut keys) = type_into(&run, &line, "a\n");
     run.await_file("up");
     keys.write_all(b"\x03").unwrap();
-    wait_for("the end", LIMIT, || terminal.try_wait().unwrap().is_some());
-    assert_eq!(terminal.wait().unwrap().code(), Some(130));
+    assert_eq!(terminal.wait(), Some(130));
 }
 
 /// The user may be typing there.
 #[test]
+#[ignore = "needs script"]
 fn a_command_that_waits_in_the_background_writes_nothing_to_the_terminal() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
-    let mut holder = run.command(COMMANDS[0], "echo x > up; exec sleep 600").spawn().unwrap();
+    let _holder = run.start(COMMANDS[0], "echo x > up; exec sleep 600");
     run.await_file("up");
-    let waiting = format!("{TENURE} lock l -w 1 true");
-    let mut terminal = Command::new("script");
-    terminal.args(["-qc", &format!("set -m; {waiting}; echo and now; {waiting} & wait"), "/dev/null"]);
-    terminal.env("SHELL", "/bin/bash").env("TERM", "xterm").env("TENURE_ENDPOINTS", &server.address);
-    let text = String::from_utf8(terminal.stdin(Stdio::null()).output().unwrap().stdout).unwrap();
-    let (in_front, behind) = text.split_once("and now").unwrap();
-    assert!(in_front.contains("waiting for lock") && !behind.contains("waiting for lock"), "{text}");
-    assert!(behind.contains("was not free"), "{text}");
-    send(&holder, Signal::TERM);
-    holder.wait().unwrap();
+    let line = format!("set -m; {TENURE} lock l -w 1 true & wait; echo and now; {TENURE} lock l -w 1h true");
+    let (mut terminal, mut keys) = type_into(&run, &line, "");
+    let shows_the_wait = |text: &str| text.contains("waiting for lock");
+    wait_for("the line in the foreground", || {
+        terminal.stdout().split_once("and now").is_some_and(|(_, in_front)| shows_the_wait(in_front))
+    });
+    keys.write_all(b"\x03").unwrap();
+    terminal.wait();
+    let text = terminal.stdout();
+    let (behind, _) = text.split_once("and now").unwrap();
+    assert!(behind.contains("was not free") && !shows_the_wait(behind), "{text}");
 }
 
-/// Arguments of `unshare` for a PID namespace, if this user may create one.
-fn container() -> Option<[&'static str; 2]> {
-    let alone = ["-pf", "--mount-proc"];
-    if Command::new("unshare").args(alone).arg("true").output().is_ok_and(|done| done.status.success()) {
-        return Some(alone);
-    }
-    eprintln!("skipped: this user may not create a PID namespace");
-    None
+/// Runs its further arguments as the first process of a PID namespace.
+fn container(run: &Run) -> Command {
+    const ALONE: [&str; 6] = ["--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc"];
+    let tried = Command::new("unshare").args(ALONE).arg("true").output();
+    assert!(tried.as_ref().is_ok_and(|tried| tried.status.success()), "this test needs user namespaces: {tried:?}");
+    let mut command = Command::new("unshare");
+    isolated(&mut command).args(ALONE).current_dir(run.folder.path());
+    command.env("TENURE_ENDPOINTS", &run.server.address).envs([COMMAND_TIMEOUT]);
+    command
 }
 
 /// The session of the shell is outside of the container, so its number is 0 inside.
 #[test]
+#[ignore = "needs user namespaces"]
 fn ctrl_z_stops_a_command_in_a_container() {
-    let Some(alone) = container() else { return };
     let server = Server::start(&[]);
     let run = Run::new(&server);
+    // With `set -m`, the job gets its own group.
     let script = format!(
-        "perl -e 'setpgrp; exec @ARGV' {TENURE} lock l -- sh -c 'echo x > up; until [ -e go ]; do sleep 0.02; done' & pid=$!
+        "set -m; {TENURE} lock l --ttl 1h -- sh -c 'echo x > up; until [ -e go ]; do sleep 0.02; done' & pid=$!; set +m
         until [ -s up ]; do sleep 0.02; done
         kill -TSTP $pid
         until grep -q '^State:.T' /proc/$pid/status; do sleep 0.02; done
         kill -CONT $pid; echo x > go; wait $pid"
     );
-    let mut shell = Command::new("timeout");
-    shell.args(["20", "unshare", "--kill-child"]).args(alone).args(["sh", "-c", &script]);
-    shell.env("TENURE_ENDPOINTS", &server.address).current_dir(run.folder.path()).stdin(Stdio::null());
-    let done = shell.output().unwrap();
-    assert!(done.status.success(), "{}", String::from_utf8_lossy(&done.stderr));
+    assert_eq!(Process::start(container(&run).args(["bash", "-c", &script]).stdin(Stdio::null())).wait(), Some(0));
 }
 
 /// `docker stop` sends SIGTERM to the first process of a container. The system does not end that
 /// one.
 #[test]
+#[ignore = "needs user namespaces"]
 fn sigterm_ends_the_first_process_of_a_container() {
-    let Some(alone) = container() else { return };
-    let server = Server::start(&[]);
+    let server = with_pool();
+    ok(&server.address, &["reserve", "seats", "1000", "--ttl", "1h"]);
     let commands: [&[&str]; 10] = [
         &["watch", "a"],
         &["service", "watch", "a"],
         &["config", "watch", "a"],
         &["elect", "a", "--watch"],
-        &["--command-timeout", "60s", "call", "queues:receive", r#"{"queues":["q"],"wait_ms":20000}"#],
+        &["call", "reservations:reserve", r#"{"pool":"seats","quantity":1,"wait_ms":3600000}"#],
         &["queue", "work", "q", "cat"],
         &["lock", "l", "sleep", "600"],
         &["guard", "file", "f", "--token", "1"],
@@ -324,20 +402,18 @@ fn sigterm_ends_the_first_process_of_a_container() {
     ];
     let run = Run::new(&server);
     let started = commands.map(|words| {
-        let mut first = Command::new("unshare");
-        first.args(alone).arg(TENURE).args(words).env("TENURE_ENDPOINTS", &server.address);
         // Some commands read their input, which stays open.
-        first.current_dir(run.folder.path()).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
-        (words, first.spawn().unwrap())
+        (words, Process::start(container(&run).arg(TENURE).args(words).stdin(Stdio::piped())))
     });
     for (words, mut outer) in started {
-        wait_for(&format!("the end of {words:?}"), LIMIT, || {
-            let inner = fs::read_to_string(format!("/proc/{0}/task/{0}/children", outer.id())).unwrap_or_default();
+        wait_for(&format!("the end of {words:?}"), || {
+            let inner =
+                fs::read_to_string(format!("/proc/{0}/task/{0}/children", outer.child.id())).unwrap_or_default();
             if let Some(inner) = inner.trim().parse().ok().and_then(Pid::from_raw) {
                 // The signal is lost until the process is ready, so it is repeated.
                 let _ = kill_process(inner, Signal::TERM);
             }
-            outer.try_wait().unwrap().is_some()
+            outer.child.try_wait().unwrap().is_some()
         });
     }
 }
@@ -347,16 +423,18 @@ fn sigterm_ends_the_first_process_of_a_container() {
 fn v4_what_cannot_be_started_gives_back_what_was_taken_for_it() {
     let server = with_pool();
     let at = &server.address;
+    let start = |words: &[&str], command: &[&str]| Process::start(tenure_at(at).args(words).arg("--").args(command));
     for (program, code) in [("/no/such/program", 127), ("no-such-program", 127), ("/etc/passwd", 126)] {
-        for words in COMMANDS {
-            let output = tenure(at, &[words, &["--", program]].concat());
-            assert_eq!(output.code, code, "{words:?}: {}", output.err);
-            assert!(output.err.contains(&format!("cannot run {program}: ")), "{words:?}: {}", output.err);
+        for (words, mut process) in COMMANDS.map(|words| (words, start(words, &[program]))) {
+            assert_eq!(process.wait(), Some(code), "{words:?}");
+            assert!(process.stderr().contains(&format!("cannot run {program}: ")), "{words:?}");
         }
     }
-    for words in COMMANDS {
-        let output = tenure(at, &[words, &["--", "true"]].concat());
-        assert_eq!((output.code, output.err.as_str()), (0, ""), "{words:?}");
+    assert_eq!(json(at, &["lock", "--list"])["locks"], serde_json::json!([]));
+    for (words, mut process) in COMMANDS.map(|words| (words, start(words, &["echo", "ran"]))) {
+        assert_eq!((process.wait(), process.stdout().as_str()), (Some(0), "ran\n"), "{words:?}");
+        // A slow grant is reported as a wait.
+        assert!(process.stderr().lines().all(|line| line.starts_with("waiting for ")), "{words:?}");
     }
     assert_eq!(json(at, &["reserve", "list"])["pools"][0]["available"], "999");
 }
@@ -370,11 +448,10 @@ fn every_command_finds_its_token_and_who_issued_it() {
     let issuer = json(at, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();
     for words in COMMANDS.iter().chain([&WORKER]) {
         let run = Run::new(&server);
-        let mut supervisor =
-            run.command(words, "echo $TENURE_TOKEN $TENURE_ISSUER > new; mv new text").spawn().unwrap();
+        let mut supervisor = run.start(words, "echo $TENURE_TOKEN $TENURE_ISSUER > new; mv new text");
         let text = run.await_file("text");
-        send(&supervisor, Signal::TERM);
-        supervisor.wait().unwrap();
+        supervisor.signal(Signal::TERM);
+        supervisor.wait();
         let (token, by) = text.split_once(' ').unwrap_or_default();
         assert!(token.parse::<u64>().is_ok_and(|token| token > 1) && by == issuer, "{words:?}: {text}");
     }
@@ -416,14 +493,13 @@ fn what_a_command_leaves_behind_keeps_nothing_open() {
         let run = Run::new(&server);
         // The leftover process holds the pipes of the command's output.
         let began = Instant::now();
-        let mut supervisor = run.command(words, script).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        wait_for("the supervisor", LIMIT, || supervisor.try_wait().unwrap().is_some());
-        assert_eq!(supervisor.wait().unwrap().code(), Some(3), "{words:?}");
-        assert!(began.elapsed() < Duration::from_secs(4), "{words:?}: {:?}", began.elapsed());
+        let mut supervisor =
+            Process::start_with(&mut run.command(words, script), |it| it.stdout(Stdio::piped()).stderr(Stdio::piped()));
+        assert_eq!(supervisor.wait(), Some(3), "{words:?}");
+        assert_fast(words[0], began.elapsed(), Duration::from_secs(4));
         let outside = run.read("outside");
         if words[0] == "lock" {
             assert!(lives(&outside), "a daemon in a session of its own outlives the lock");
-            kill_process(Pid::from_raw(outside.parse().unwrap()).unwrap(), Signal::KILL).unwrap();
         } else {
             assert!(!lives(&outside), "{words:?}");
         }
@@ -435,15 +511,15 @@ fn what_a_command_leaves_behind_keeps_nothing_open() {
 fn v2_a_frozen_server_ends_the_command_with_its_lease() {
     let server = with_pool();
     let commands: [&[&str]; 4] = [
-        &["lock", "l", "--ttl", "2s"],
-        &["elect", "e", "--ttl", "2s"],
-        &["reserve", "seats", "1", "--hold", "2s"],
-        &["once", "type=a", "--ttl", "2s", "--on-death", "retry"],
+        &["lock", "l", "--ttl", SHORT_TTL],
+        &["elect", "e", "--ttl", SHORT_TTL],
+        &["reserve", "seats", "1", "--hold", SHORT_TTL],
+        &["once", "type=a", "--ttl", SHORT_TTL, "--on-death", "retry"],
     ];
     let runs = commands.map(|words| {
         let run = Run::new(&server);
         let stubborn = format!("trap '' TERM; {FAMILY}");
-        let supervisor = run.command(words, &stubborn).stderr(Stdio::null()).spawn().unwrap();
+        let supervisor = Process::start(run.command(words, &stubborn).envs([DEFAULT_TIMEOUT]));
         (words, run, supervisor)
     });
     let families: Vec<_> = runs.iter().map(|(_, run, _)| run.family()).collect();
@@ -452,9 +528,9 @@ fn v2_a_frozen_server_ends_the_command_with_its_lease() {
         wait_for_end_of(&family, &format!("the end of what {words:?} ran"));
         if words[0] == "once" {
             // It ends after it has reported that its work may be half done.
-            kill_process(Pid::from_raw(server.id().cast_signed()).unwrap(), Signal::CONT).unwrap();
+            server.thaw();
         }
-        assert_eq!(supervisor.wait().unwrap().code(), Some(76), "{words:?}");
+        assert_eq!(supervisor.wait(), Some(76), "{words:?}");
     }
 }
 
@@ -463,51 +539,48 @@ fn a_service_gets_the_signal_to_stop_without_a_server() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     let script = "trap 'echo x > stopped; exit 0' TERM; echo x > up; while :; do sleep 0.02; done";
-    let mut supervisor = run.command(SERVICE, script).stderr(Stdio::null()).spawn().unwrap();
+    let mut supervisor = Process::start(run.command(SERVICE, script).envs([DEFAULT_TIMEOUT]));
     run.await_file("up");
     server.freeze();
     let began = Instant::now();
-    send(&supervisor, Signal::TERM);
+    supervisor.signal(Signal::TERM);
     run.await_file("stopped");
-    assert!(began.elapsed() < Duration::from_secs(1), "{:?}", began.elapsed());
-    wait_for("the supervisor", LIMIT, || supervisor.try_wait().unwrap().is_some());
-    assert_eq!(supervisor.wait().unwrap().code(), Some(0));
+    assert_fast("the signal", began.elapsed(), Duration::from_secs(1));
+    assert_eq!(supervisor.wait(), Some(0));
 }
 
 /// Long before the next renewal, which is due after a third of the ttl.
 #[test]
 fn a_lock_that_is_taken_away_stops_its_command_within_a_second() {
-    let server = Server::start(&[]);
-    let at = &server.address;
     for how in ["force", "session"] {
-        let run = Run::new(&server);
+        let server = Server::start(&[]);
+        let (at, run) = (&server.address, Run::new(&server));
         let script = "echo $TENURE_SESSION > session; echo $TENURE_TOKEN > token; exec sleep 600";
-        let mut supervisor =
-            run.command(&["lock", "l", "--ttl", "60s"], script).stderr(Stdio::piped()).spawn().unwrap();
+        let mut supervisor = run.start(COMMANDS[0], script);
         let (token, session) = (run.await_file("token"), run.read("session"));
-        // The client starts to watch a lock after it was held for a moment.
-        std::thread::sleep(Duration::from_millis(700));
+        wait_for("watches of the session and the lock", || metric(at, "tenure_watch_streams ") >= 2.0);
         let began = Instant::now();
         match how {
             "force" => ok(at, &["lock", "l", "--force-release", "--token", &token, "--reason", "a test"]),
             _ => ok(at, &["session", "end", &session]),
         };
-        wait_for("the supervisor", LIMIT, || supervisor.try_wait().unwrap().is_some());
-        assert_eq!(supervisor.wait().unwrap().code(), Some(76));
-        assert!(began.elapsed() < Duration::from_secs(3), "{how}: {:?}", began.elapsed());
+        assert_eq!(supervisor.wait(), Some(76), "{how}");
+        assert_fast(how, began.elapsed(), Duration::from_secs(3));
     }
 }
+
+const UNTIL_GO: &str = "echo x > up; until [ -e go ]; do sleep 0.05; done";
+/// A command prints this when its report has failed for the whole time limit of a request.
+const REPORT_FAILED: &str = "no server accepts the report";
 
 /// The command has run, so it must not run again just because the report was delayed.
 #[test]
 fn a_result_waits_for_the_server() {
     let mut server = with_pool();
     let at = server.address.clone();
-    let runs = [&["once", "type=b", "--ttl", "60s"][..], &["reserve", "seats", "7", "--hold", "60s"]].map(|words| {
+    let runs = [&["once", "type=b", "--ttl", "1h"][..], &["reserve", "seats", "7", "--hold", "1h"]].map(|words| {
         let run = Run::new(&server);
-        let script = "echo x > up; until [ -e go ]; do sleep 0.02; done";
-        let mut command = run.command(words, script);
-        let supervisor = command.env("TENURE_COMMAND_TIMEOUT", "300ms").stderr(Stdio::piped()).spawn().unwrap();
+        let supervisor = Process::start(run.command(words, UNTIL_GO).envs([DEFAULT_TIMEOUT]));
         run.await_file("up");
         (run.folder, supervisor)
     });
@@ -515,14 +588,10 @@ fn a_result_waits_for_the_server() {
     for (folder, _) in &runs {
         fs::write(folder.path().join("go"), "x").unwrap();
     }
-    // This is longer than the time limit of a request.
-    std::thread::sleep(Duration::from_secs(1));
+    runs.iter().for_each(|(_, supervisor)| supervisor.await_stderr(REPORT_FAILED));
     server.start_again(&[]);
-    for (_folder, supervisor) in runs {
-        let output = supervisor.wait_with_output().unwrap();
-        let text = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(0), "{text}");
-        assert!(text.contains("no server accepts the report"), "{text}");
+    for (_folder, mut supervisor) in runs {
+        assert_eq!(supervisor.wait(), Some(0));
     }
     assert_eq!(json(&at, &["once", "get", "type=b"])["record"]["state"], "completed");
     assert_eq!(json(&at, &["reserve", "list"])["pools"][0]["confirmed"], "7");
@@ -532,49 +601,37 @@ fn a_result_waits_for_the_server() {
 #[test]
 fn a_command_that_nobody_repeats_outlives_an_outage() {
     let mut server = Server::start(&[]);
-    let at = server.address.clone();
-    let (folder, supervisor) = {
-        let run = Run::new(&server);
-        let script = "echo x > up; until [ -e go ]; do sleep 0.02; done";
-        let mut command = run.command(&["once", "type=d", "--ttl", "1s", "--on-death", "skip"], script);
-        let supervisor = command.stderr(Stdio::piped()).spawn().unwrap();
-        run.await_file("up");
-        (run.folder, supervisor)
-    };
+    let run = Run::new(&server);
+    let mut supervisor = run.start(&["once", "type=d", "--ttl", "1s", "--on-death", "skip"], UNTIL_GO);
+    run.await_file("up");
+    let folder = run.folder;
     server.kill();
-    // This is longer than the lease of the attempt.
-    std::thread::sleep(Duration::from_secs(2));
+    // It prints this when its heartbeats have failed for a second, so its lease has ended.
+    supervisor.await_stderr("no server takes requests");
     server.start_again(&[]);
     fs::write(folder.path().join("go"), "x").unwrap();
-    let output = supervisor.wait_with_output().unwrap();
-    assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stderr));
-    assert_eq!(json(&at, &["once", "get", "type=d"])["record"]["state"], "completed");
+    assert_eq!(supervisor.wait(), Some(0));
+    assert_eq!(json(&server.address, &["once", "get", "type=d"])["record"]["state"], "completed");
 }
 
 /// The machine that does the work may die, and then a waiting one must take over.
 #[test]
 fn a_wait_for_a_result_outlives_an_outage() {
     let mut server = Server::start(&[]);
-    let (folder, mut first, second) = {
-        let run = Run::new(&server);
-        let script = "echo x > up; until [ -e go ]; do sleep 0.02; done";
-        let first = run.command(&["once", "type=e"], script).stderr(Stdio::null()).spawn().unwrap();
-        run.await_file("up");
-        let mut second = run.command(&["once", "type=e", "--any-command", "--wait", "1h"], "echo x > twice");
-        let second = second.env("TENURE_COMMAND_TIMEOUT", "300ms").stderr(Stdio::piped()).spawn().unwrap();
-        (run.folder, first, second)
-    };
-    // By now the second command is waiting.
-    std::thread::sleep(Duration::from_secs(1));
+    let run = Run::new(&server);
+    let start = |words, script| Process::start(run.command(words, script).envs([DEFAULT_TIMEOUT]));
+    let mut first = start(&["once", "type=e", "--ttl", "1h"][..], UNTIL_GO);
+    run.await_file("up");
+    let mut second = start(&["once", "type=e", "--any-command", "--wait", "1h"], "echo x > twice");
+    second.await_stderr("waiting for the result");
+    let folder = run.folder;
     server.kill();
-    // It retries every second, and each attempt times out after 300 ms.
-    std::thread::sleep(Duration::from_secs(2));
-    server.start_again(&[]);
+    // The first command shows that the outage lasts longer than the time limit of a request.
     fs::write(folder.path().join("go"), "x").unwrap();
-    let output = second.wait_with_output().unwrap();
-    let text = String::from_utf8_lossy(&output.stderr).into_owned();
-    assert!(output.status.success() && text.contains("already done"), "{}: {text}", output.status);
-    assert!(first.wait().unwrap().success() && folder.read("twice").is_empty());
+    first.await_stderr(REPORT_FAILED);
+    server.start_again(&[]);
+    assert_eq!((first.wait(), second.wait()), (Some(0), Some(0)));
+    assert!(second.stderr().contains("already done") && folder.read("twice").is_empty());
 }
 
 /// It is unknown how much of the work was done, so it is not repeated without a decision.

@@ -1,27 +1,26 @@
 //! TLS at the port for clients, with real certificates, `curl` and `openssl`.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Write as _};
+use std::io::{BufRead as _, BufReader};
 use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicUsize, Ordering};
 
 use rcgen::{
     BasicConstraints, CertificateParams, CertificateRevocationListParams, DnType, ExtendedKeyUsagePurpose, IsCa,
     Issuer, KeyIdMethod, KeyPair, KeyUsagePurpose, RevokedCertParams, SerialNumber, date_time_ymd,
 };
 
-use crate::common::{Server, TENURE, free_address, ok, refused, tenure, wait_for};
-use crate::members::three;
+use crate::common::{
+    COMMAND_TIMEOUT, STABLE_LEADER, Server, TENURE, free_address, http, isolated, ok, refused, tenure, wait_for,
+};
+use crate::members::stable_three;
 use crate::nodes::ZooKeeperClient;
 
 /// The endpoint for commands that need no server.
 const NOWHERE: &str = "127.0.0.1:1";
-/// A changed file must take effect within this time.
-const MINUTE: Duration = Duration::from_secs(60);
 
 fn text(path: &Path) -> String {
     path.to_str().unwrap().to_owned()
@@ -29,12 +28,7 @@ fn text(path: &Path) -> String {
 
 /// Runs a program, and returns whether it succeeded, and its output.
 fn run(program: &str, args: &[&str], input: &str) -> (bool, String) {
-    let mut command = Command::new(program);
-    let mut process =
-        command.args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    // The program may not read its input.
-    let _ = process.stdin.take().unwrap().write_all(input.as_bytes());
-    let output = process.wait_with_output().unwrap();
+    let output = crate::common::run(isolated(Command::new(program).args(args)), input);
     let text = [output.stdout, output.stderr].concat();
     (output.status.success(), String::from_utf8_lossy(&text).into_owned())
 }
@@ -46,7 +40,12 @@ fn openssl(args: &[&str]) {
 
 /// Status and body.
 fn curl(args: &[&str]) -> (u32, String) {
-    let (is_well, output) = run("curl", &[&["-sS", "-m", "20", "-w", "\n%{http_code}"], args].concat(), "");
+    curl_by("curl", &[], args)
+}
+
+/// The same for a `program` that runs `curl` if its arguments begin with `prefix`.
+fn curl_by(program: &str, prefix: &[&str], args: &[&str]) -> (u32, String) {
+    let (is_well, output) = run(program, &[prefix, &["-q", "-sS", "-w", "\n%{http_code}"], args].concat(), "");
     let (body, code) = output.rsplit_once('\n').unwrap_or(("", &output));
     assert!(is_well, "curl {args:?}: {output}");
     (code.parse().unwrap(), body.to_owned())
@@ -135,13 +134,9 @@ fn words<'a>(parts: &[&'a [String]]) -> Vec<&'a str> {
     parts.iter().flat_map(|part| part.iter()).map(String::as_str).collect()
 }
 
-/// The serial number of the certificate that the port uses now.
-fn shown_serial(address: &str) -> Option<u64> {
-    let request = "GET /livez HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n";
-    let (_, output) = run("openssl", &["s_client", "-ign_eof", "-connect", address], request);
-    let start = output.find("-----BEGIN CERTIFICATE-----")?;
-    let (_, output) = run("openssl", &["x509", "-noout", "-serial"], &output[start..]);
-    u64::from_str_radix(output.trim().strip_prefix("serial=")?, 16).ok()
+/// The status of a request in plain text. Open connections end without one when plain text ends.
+fn plain_status(address: &str) -> Option<u16> {
+    http(address, "GET", "/health", "", b"").ok().map(|response| response.status)
 }
 
 #[test]
@@ -156,15 +151,7 @@ fn one_flag_is_enough_for_tls() {
     let output = ok(NOWHERE, &["certs", "show", &file("alice.crt")]);
     assert!(output.starts_with("alice\n  for: a client\n") && !output.contains("EXPIRED"), "{output}");
 
-    let port = server.address.rsplit_once(':').unwrap().1;
     let ca = ["--cacert", &file("ca.crt")];
-    for version in ["--http1.1", "--http2"] {
-        for host in ["localhost", "127.0.0.1"] {
-            let url = format!("https://{host}:{port}/v1/members");
-            let (code, body) = curl(&[&ca[..], &[version, &url]].concat());
-            assert!(code == 200 && body.contains("\"n0\""), "{version} {url}: {code} {body}");
-        }
-    }
     // Try every kind of call: the pipeline, single calls, and streams.
     let there = format!("https://{}", server.address);
     ok(&there, &[&ca[..], &["put", "k", "v"]].concat());
@@ -180,12 +167,33 @@ fn one_flag_is_enough_for_tls() {
     assert_eq!(ok(&server.address, &["get", "k"]), "w");
     // Child processes connect to the same server in the same way.
     let inner = format!("{TENURE} get k");
-    let relative = Command::new(TENURE)
-        .current_dir(folder.path())
-        .args(["--endpoints", &there, "--cacert", "ca.crt", "lock", "l", "sh", "-c", &format!("cd / && {inner}")])
-        .output()
-        .unwrap();
+    let mut command = Command::new(TENURE);
+    isolated(&mut command).envs([COMMAND_TIMEOUT]).current_dir(folder.path());
+    command.args(["--endpoints", &there, "--cacert", "ca.crt", "lock", "l", "sh", "-c", &format!("cd / && {inner}")]);
+    let relative = crate::common::run(&mut command, "");
     assert_eq!(String::from_utf8_lossy(&relative.stdout), "w", "{relative:?}");
+}
+
+#[test]
+#[ignore = "needs curl"]
+fn curl_accepts_automatic_certificates_and_those_of_an_operator() {
+    let automatic = Server::start(&["--auto-tls"]);
+    let ca = automatic.folder.path().join("ca.crt");
+    fs::write(&ca, ok(NOWHERE, &["certs", "ca", "--data-dir", &text(&automatic.data)])).unwrap();
+    let port = automatic.address.rsplit_once(':').unwrap().1;
+    for version in ["--http1.1", "--http2"] {
+        for host in ["localhost", "127.0.0.1"] {
+            let url = format!("https://{host}:{port}/v1/members");
+            let (code, body) = curl(&["--cacert", &text(&ca), version, &url]);
+            assert!(code == 200 && body.contains("\"n0\""), "{version} {url}: {code} {body}");
+        }
+    }
+    let authority = Authority::new("public");
+    let server = Server::start(&words(&[&authority.door(1).of_server()]));
+    ok(&server.address, &["put", "k", "v"]);
+    let (range, url) = (r#"{"key":"aw=="}"#, format!("https://{}/v3/kv/range", server.address));
+    let (code, output) = curl(&["--cacert", &text(&authority.ca), "-d", range, &url]);
+    assert!(code == 200 && output.contains("\"kvs\""), "{output}");
 }
 
 #[test]
@@ -221,15 +229,16 @@ fn errors_of_tls_say_what_to_do() {
     // Once plain text is off, clients that use it get an explanation.
     let output = ok(NOWHERE, &["certs", "tls-only", "--data-dir", &data]);
     assert!(output.contains("no longer accepts plain text") && output.contains("restart it too"), "{output}");
-    wait_for("the end of plain text", MINUTE, || with_tls.get("/health").status == 400);
+    wait_for("the end of plain text", || plain_status(&with_tls.address) == Some(400));
     assert!(with_tls.get("/health").body.contains("takes only TLS: connect with https://"));
     check(&with_tls.address, &[], "takes only TLS: connect with https://");
     ok(&there, &["--cacert", &ca, "put", "k", "v"]);
     ok(NOWHERE, &["certs", "tls-only", "--undo", "--data-dir", &data]);
-    wait_for("plain text", MINUTE, || with_tls.get("/health").status == 200);
+    wait_for("plain text", || plain_status(&with_tls.address) == Some(200));
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn whoever_has_no_certificate_may_only_ask_for_health() {
     let peer = free_address();
     let other = free_address();
@@ -238,7 +247,8 @@ fn whoever_has_no_certificate_may_only_ask_for_health() {
     let secret = folder.path().join("secret");
     fs::write(&secret, ok(NOWHERE, &["member", "secret"])).unwrap();
     let secret = text(&secret);
-    let common = ["--cluster-secret-file", &secret, "--cluster", &cluster, "--auto-tls", "--client-cert-auth"];
+    let common =
+        ["--cluster-secret-file", &secret, "--cluster", &cluster, "--auto-tls", "--client-cert-auth", STABLE_LEADER];
     let mut server = Server::begin(&[&common[..], &["--name", "n0", "--peer-listen", &peer]].concat());
     let mut second = Server::begin(&[&common[..], &["--name", "n1", "--peer-listen", &other]].concat());
     server.await_ready();
@@ -280,7 +290,7 @@ fn whoever_has_no_certificate_may_only_ask_for_health() {
 
 #[test]
 fn certificates_follow_their_files() {
-    let authority = Authority::new("the first");
+    let authorities = ["the first", "the second"].map(Authority::new);
     let mount = tempfile::tempdir().unwrap();
     // Kubernetes mounts secrets like this: a link to a folder, which is replaced.
     let publish = |version: &str, cert: &Path, key: &Path| {
@@ -291,24 +301,26 @@ fn certificates_follow_their_files() {
         symlink(version, mount.path().join("..new")).unwrap();
         fs::rename(mount.path().join("..new"), mount.path().join("..data")).unwrap();
     };
-    let (first, second, third) = (authority.door(1), authority.door(2), authority.door(3));
+    let [first, second] = authorities.each_ref().map(|authority| authority.door(1));
     publish("..1", &first.cert, &first.key);
     for name in ["tls.crt", "tls.key"] {
         symlink(format!("..data/{name}"), mount.path().join(name)).unwrap();
     }
     let file = |name: &str| text(&mount.path().join(name));
     let server = Server::start(&["--cert-file", &file("tls.crt"), "--key-file", &file("tls.key")]);
-    assert_eq!(shown_serial(&server.address), Some(first.serial));
-    publish("..2", &second.cert, &second.key);
-    wait_for("the second", MINUTE, || shown_serial(&server.address) == Some(second.serial));
+    let there = format!("https://{}", server.address);
+    let is_shown = |n: usize| tenure(&there, &["--cacert", &text(&authorities[n].ca), "member", "list"]).code == 0;
+    assert!(is_shown(0) && !is_shown(1));
     // The key of another certificate is logged once, and has no effect.
-    publish("..x", &third.cert, &first.key);
+    publish("..x", &second.cert, &first.key);
     server.await_log("is not the key of the certificate");
-    std::thread::sleep(Duration::from_secs(11));
+    // The server notices this in its next check of the files.
+    ok(NOWHERE, &["certs", "tls-only", "--data-dir", &text(&server.data)]);
+    server.await_log("plain text is no longer accepted");
+    assert!(is_shown(0));
+    publish("..2", &second.cert, &second.key);
+    wait_for("the second", || is_shown(1));
     assert_eq!(server.log().matches("is not the key of the certificate").count(), 1, "{}", server.log());
-    assert_eq!(shown_serial(&server.address), Some(second.serial));
-    publish("..3", &third.cert, &third.key);
-    wait_for("the third", MINUTE, || shown_serial(&server.address) == Some(third.serial));
 }
 
 /// Starts a `curl` that prints every change, and ends when its connection is closed.
@@ -316,7 +328,7 @@ fn watch(address: &str, flags: &[&str]) -> Child {
     let url = format!("https://{address}/v3/watch");
     let body = r#"{"create_request":{"key":"aw=="}}"#;
     let mut command = Command::new("curl");
-    command.args(["-sSN", "-d", body]).args(flags).arg(url);
+    isolated(&mut command).args(["-q", "-sSN", "--max-time", "120", "-d", body]).args(flags).arg(url);
     let mut process = command.stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
     let mut created = String::new();
     BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut created).unwrap();
@@ -325,6 +337,7 @@ fn watch(address: &str, flags: &[&str]) -> Child {
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn a_revoked_certificate_ends_what_it_has_opened() {
     let authority = Authority::new("ours");
     let (door, alice, bob) = (authority.door(1), authority.client("alice", 2), authority.client("bob", 3));
@@ -348,10 +361,8 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
         assert!(connect(&[version, "-sess_out", &session]).contains("200 OK"), "{version}");
     }
 
-    let begun = Instant::now();
     fs::write(&crl, authority.revoke(&[alice.serial])).unwrap();
-    wait_for("the end of the watch", MINUTE, || open.try_wait().unwrap().is_some());
-    println!("it ended after {:?}", begun.elapsed());
+    wait_for("the end of the watch", || open.try_wait().unwrap().is_some());
     assert!(others.try_wait().unwrap().is_none(), "other clients keep their connection");
     let _ = others.kill();
     let _ = others.wait();
@@ -388,8 +399,8 @@ fn the_clusters_own_certificates_are_revoked_by_a_command() {
     for name in ["alice", "bob"] {
         let output = ok(NOWHERE, &["certs", "revoke", &file(&format!("{name}.crt")), "--data-dir", &data]);
         assert!(output.starts_with(&format!("revoked: {name} (")), "{output}");
-        wait_for("the revocation", MINUTE, || put(name).err.contains("was revoked"));
     }
+    wait_for("the revocation", || put("bob").err.contains("was revoked"));
     assert!(put("alice").err.contains("was revoked"), "the list grows");
     for command in [&["status"][..], &["member", "list"], &["snapshot", "save", &file("backup")]] {
         let output = run("alice", command).err;
@@ -443,7 +454,7 @@ fn a_new_member_asks_for_certificates_too() {
 /// A token would still be valid after the certificate has expired or was revoked.
 #[test]
 fn who_has_a_certificate_gets_no_token() {
-    let server = Server::start(&["--auto-tls", "--client-cert-auth"]);
+    let server = Server::start(&["--auto-tls", "--client-cert-auth", "--bcrypt-cost=4"]);
     let (folder, data) = (tempfile::tempdir().unwrap(), text(&server.data));
     ok(NOWHERE, &["certs", "client", "root", "--data-dir", &data, "--out", &text(folder.path())]);
     let file = |name: &str| text(&folder.path().join(name));
@@ -453,8 +464,8 @@ fn who_has_a_certificate_gets_no_token() {
     fs::write(&password, "very secret").unwrap();
     ok(&there, &[&root[..], &["user", "add", "root", "--password-file", &text(&password)]].concat());
     ok(&there, &[&root[..], &["access", "enable"]].concat());
-    let (code, output) = curl(&[&root[..], &["-d", "{}", &format!("{there}/v1/access:login")]].concat());
-    assert!(code == 400 && output.contains("needs no token"), "{code} {output}");
+    let output = tenure(&there, &[&root[..], &["call", "access:login", "{}"]].concat());
+    assert!(output.code == 64 && output.err.contains("needs no token"), "{output:?}");
 }
 
 #[test]
@@ -474,14 +485,15 @@ fn an_authority_is_changed_in_steps() {
     assert!(put(&of_old) && !put(&of_new));
     let [old_pem, new_pem] = [&old.ca, &new.ca].map(|ca| fs::read_to_string(ca).unwrap());
     fs::write(&trusted, format!("{old_pem}{new_pem}")).unwrap();
-    wait_for("both", MINUTE, || put(&of_new));
+    wait_for("both", || put(&of_new));
     assert!(put(&of_old));
     fs::write(&trusted, new_pem).unwrap();
-    wait_for("the new one alone", MINUTE, || !put(&of_old));
+    wait_for("the new one alone", || !put(&of_old));
     assert!(put(&of_new));
 }
 
 #[test]
+#[ignore = "needs curl, openssl"]
 fn keys_in_every_usual_form_are_taken() {
     let folder = tempfile::tempdir().unwrap();
     let file = |name: &str| text(&folder.path().join(name));
@@ -533,9 +545,6 @@ fn one_for_servers_only_serves_clients_and_no_members() {
     let server = Server::start(&words(&[&door.of_server()]));
     let there = format!("https://{}", server.address);
     ok(&there, &["--cacert", &text(&authority.ca), "put", "k", "v"]);
-    let range = r#"{"key":"aw=="}"#;
-    let (code, output) = curl(&["--cacert", &text(&authority.ca), "-d", range, &format!("{there}/v3/kv/range")]);
-    assert!(code == 200 && output.contains("\"kvs\""), "{output}");
 
     let folder = tempfile::tempdir().unwrap();
     let (cert, key, ca) = (text(&door.cert), text(&door.key), text(&authority.ca));
@@ -545,6 +554,7 @@ fn one_for_servers_only_serves_clients_and_no_members() {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn versions_and_cipher_suites_are_those_of_the_flags() {
     let server = Server::start(&["--auto-tls", "--tls-max-version", "TLS1.2"]);
     let hello =
@@ -555,6 +565,10 @@ fn versions_and_cipher_suites_are_those_of_the_flags() {
     let server = Server::start(&["--auto-tls", "--cipher-suites", suite, "--tls-min-version", "TLS1.2"]);
     assert!(hello(&server.address, &["-tls1_2"]).contains("ECDHE-ECDSA-AES256-GCM-SHA384"));
     assert!(hello(&server.address, &["-tls1_3"]).contains("BEGIN CERTIFICATE"));
+}
+
+#[test]
+fn wrong_tls_flags_say_what_to_do() {
     let folder = tempfile::tempdir().unwrap();
     for (flags, why) in [
         (vec!["--auto-tls", "--cipher-suites", "RC4"], "`RC4` is not one of TLS_"),
@@ -568,19 +582,22 @@ fn versions_and_cipher_suites_are_those_of_the_flags() {
     }
 }
 
+/// Starts a server on all addresses. It refuses plain text, so `await_ready` does not work.
+fn begin_everywhere(program: &mut Command, flag: &str) -> Server {
+    let folder = tempfile::tempdir().unwrap();
+    program.args(["serve", "--listen", "0.0.0.0:0", "--auto-tls", flag, "--data-dir"]).arg(folder.path().join("data"));
+    Server::begin_by(program, folder, "")
+}
+
 #[test]
 fn beyond_loopback_only_tls_is_taken() {
-    let (folder, here) = (tempfile::tempdir().unwrap(), free_address());
-    let everywhere = here.replace("127.0.0.1", "0.0.0.0");
-    let mut command = Command::new(TENURE);
-    command.args(["serve", "--listen", &everywhere, "--auto-tls", "--client-cert-auth", "--data-dir"]);
-    let mut process = command.arg(folder.path().join("data")).stderr(Stdio::null()).spawn().unwrap();
-    let url = format!("https://{here}/readyz");
-    wait_for("the server", Duration::from_secs(20), || run("curl", &["-skf", &url], "").0);
-    let (code, output) = curl(&[&format!("http://{here}/readyz")]);
-    let _ = process.kill();
-    let _ = process.wait();
-    assert!(code == 400 && output.contains("takes only TLS"), "{code}: {output}");
+    let mut server = begin_everywhere(&mut Command::new(TENURE), "--client-cert-auth");
+    let here = server.logged_address("serving on ").replace("0.0.0.0", "127.0.0.1");
+    let response = http(&here, "GET", "/readyz", "", b"").unwrap();
+    assert!(response.status == 400 && response.body.contains("takes only TLS"), "{response:?}");
+    let file = |name: &str| text(&server.folder.path().join(name));
+    ok(NOWHERE, &["certs", "client", "a", "--data-dir", &file("data"), "--out", &file("")]);
+    ok(&here, &["--cacert", &file("ca.crt"), "--cert", &file("a.crt"), "--key", &file("a.key"), "status"]);
 }
 
 /// Sends `srvr` with TLS. Probes may send `ruok` without a certificate.
@@ -589,14 +606,16 @@ fn answers_with_tls(address: &str, flags: &[&str]) -> bool {
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
-    let address = free_address();
-    let _server = Server::start(&["--auto-tls", "--zookeeper", &address.replace("127.0.0.1", "0.0.0.0")]);
+    let mut server = Server::start(&["--auto-tls", "--zookeeper", "0.0.0.0:0"]);
+    let address = server.logged_address("clients of ZooKeeper connect to ").replace("0.0.0.0", "127.0.0.1");
     assert!(answers_with_tls(&address, &[]));
     assert!(ZooKeeperClient::try_connect(&address).is_none());
 }
 
 #[test]
+#[ignore = "needs openssl"]
 fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
     let (authority, folder, address) = (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
     let (door, client) = (authority.door(1), authority.client("app", 2));
@@ -612,26 +631,26 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
     fs::write(&file, lines).unwrap();
     let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), folder, "");
     let flags = ["-cert", &text(&client.cert), "-key", &text(&client.key)];
-    wait_for("an answer", MINUTE, || answers_with_tls(&address, &flags));
+    wait_for("an answer", || answers_with_tls(&address, &flags));
     assert!(!answers_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
 }
 
 #[test]
 fn three_members_move_to_tls_while_clients_write() {
-    let (mut members, cluster) = three();
+    let (mut members, cluster) = stable_three(&[]);
     let folder = tempfile::tempdir().unwrap();
     let secret = folder.path().join("secret");
     fs::write(&secret, ok(NOWHERE, &["member", "secret"])).unwrap();
     let secret = text(&secret);
     let endpoints = members.iter().map(|member| member.address().to_owned()).collect::<Vec<_>>().join(",");
-    let (on, written) = (Arc::new(AtomicBool::new(true)), Arc::new(AtomicUsize::new(0)));
+    let (on, written) = (Arc::new(()), Arc::new(AtomicUsize::new(0)));
     let writers: Vec<_> = (0..3)
         .map(|n| {
-            let (on, written, endpoints) = (on.clone(), written.clone(), endpoints.clone());
+            let (on, written, endpoints) = (Arc::downgrade(&on), written.clone(), endpoints.clone());
             std::thread::spawn(move || {
-                while on.load(Ordering::Relaxed) {
+                while on.strong_count() > 0 {
                     let count = written.fetch_add(1, Ordering::Relaxed);
-                    ok(&endpoints, &["--command-timeout", "15s", "put", &format!("w{n}"), &count.to_string()]);
+                    ok(&endpoints, &["put", &format!("w{n}"), &count.to_string()]);
                 }
             })
         })
@@ -643,55 +662,53 @@ fn three_members_move_to_tls_while_clients_write() {
         member.server.await_ready();
         // The member must serve again before the next one stops.
         let before = written.load(Ordering::Relaxed);
-        wait_for("more writes", MINUTE, || written.load(Ordering::Relaxed) > before + 10);
+        wait_for("more writes", || written.load(Ordering::Relaxed) > before + 10);
     }
+    // The writers use plain text, so they must end first.
+    drop(on);
+    writers.into_iter().for_each(|writer| writer.join().unwrap());
     for member in &members {
         ok(NOWHERE, &["certs", "tls-only", "--data-dir", &text(&member.server.data)]);
     }
-    on.store(false, Ordering::Relaxed);
-    writers.into_iter().for_each(|writer| writer.join().unwrap());
-    println!("{} writes", written.load(Ordering::Relaxed));
     ok(NOWHERE, &["certs", "client", "a", "--cluster-secret-file", &secret, "--out", &text(folder.path())]);
     let ca = text(&folder.path().join("ca.crt"));
     for member in &members {
-        // Connections that are open at this moment end without an answer.
-        let asked = || crate::common::http(member.address(), "GET", "/health", "", b"");
-        wait_for("the end of plain text", MINUTE, || asked().is_ok_and(|answer| answer.status == 400));
+        wait_for("the end of plain text", || plain_status(member.address()) == Some(400));
         let there = format!("https://{}", member.address());
-        let output = ok(&there, &["--cacert", &ca, "status"]);
-        assert!(output.contains("3 of 3 voters are up") && output.contains("members speak TLS"), "{output}");
+        wait_for("three members that speak TLS", || {
+            let output = tenure(&there, &["--cacert", &ca, "status"]).out;
+            output.contains("3 of 3 voters are up") && output.contains("members speak TLS")
+        });
     }
     // This survives a restart, and members without the secret are now refused.
-    let (name, peer) = (members[2].name.clone(), members[2].peer.clone());
     members[2].server.stop();
     let data = members[2].server.data.clone();
     fs::remove_file(data.join("cluster-secret")).unwrap();
-    members[2].server.begin_again(&["--name", &name, "--peer-listen", &peer, "--cluster", &cluster]);
+    members[2].begin_again(&["--cluster", &cluster]);
     members[0].server.await_log("this connection is plain text");
 }
 
 /// Clients on other machines are served if they log in.
 #[test]
+#[ignore = "needs curl, user namespaces"]
 fn other_machines_are_served_once_rights_are_checked() {
-    // This sends no packet. Without a network there is only the loopback address.
-    let socket = std::net::UdpSocket::bind("0.0.0.0:0").unwrap();
-    let Some(own) = socket.connect("192.0.2.1:9").ok().and_then(|()| socket.local_addr().ok()) else { return };
-    let (folder, here) = (tempfile::tempdir().unwrap(), free_address());
-    let port = here.rsplit(':').next().unwrap();
-    let mut command = Command::new(TENURE);
-    command.args(["serve", "--listen", &format!("0.0.0.0:{port}"), "--auto-tls", "--bcrypt-cost", "4", "--data-dir"]);
-    let mut process = command.arg(folder.path().join("data")).stderr(Stdio::null()).spawn().unwrap();
-    let near = |path: &str| format!("https://{here}{path}");
-    wait_for("the server", Duration::from_secs(20), || run("curl", &["-skf", &near("/readyz")], "").0);
-    let far = format!("https://{}:{port}/v1/kv/k", own.ip());
+    // In its own network, the server has an address beyond loopback even if the machine has none.
+    let script = r#"PATH=$PATH:/usr/sbin:/sbin; ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$@""#;
+    let mut command = Command::new("unshare");
+    command.args(["--user", "--map-root-user", "--net", "sh", "-c", script, "sh", TENURE]);
+    let mut server = begin_everywhere(&mut command, "--bcrypt-cost=4");
+    let everywhere = server.logged_address("serving on ");
+    let enter = ["--target", &server.id().to_string(), "--user", "--net", "--preserve-credentials", "curl"];
+    let curl = |args: &[&str]| curl_by("nsenter", &enter, args);
+    let near = |path: &str| format!("https://{}{path}", everywhere.replace("0.0.0.0", "127.0.0.1"));
+    wait_for("the server", || curl(&["-k", &near("/readyz")]).0 == 200);
+    let far = format!("https://{}/v1/kv/k", everywhere.replace("0.0.0.0", "192.0.2.1"));
     let before = curl(&["-k", &far]);
     let post =
         |path: &str, body: &str| curl(&["-k", "-H", "content-type: application/json", "-d", body, &near(path)]).0;
     let made = post("/v1/users:add", r#"{"name": "root", "password": "r", "roles": ["root"]}"#);
     let enabled = post("/v1/access:enable", "{}");
     let (stranger, root) = (curl(&["-k", &far]), curl(&["-k", "-u", "root:r", &far]));
-    let _ = process.kill();
-    let _ = process.wait();
     assert!(before.0 == 401 && before.1.contains("tenure access enable"), "{before:?}");
     assert_eq!((made, enabled, stranger.0, root.0), (200, 200, 401, 404), "{stranger:?} {root:?}");
 }

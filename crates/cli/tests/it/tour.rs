@@ -5,7 +5,6 @@ use std::net::TcpListener;
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use serde_json::Value;
 
@@ -124,7 +123,7 @@ fn a_member_runs_stories_apart_from_its_data_and_not_for_strangers() {
     assert!(is_refused("Origin: https://tenure.example.com\r\nSec-Fetch-Site: same-origin\r\n"));
     assert_eq!(server.post("/v1/users:add", r#"{"name":"root","password":"pw","roles":["root"]}"#).status, 200);
     assert_eq!(server.post("/v1/access:enable", "{}").status, 200);
-    wait_for("a refusal", Duration::from_secs(60), || is_refused(""));
+    wait_for("a refusal", || is_refused(""));
     assert_eq!(server.get("/tour/").status, 200);
 }
 

@@ -1,7 +1,7 @@
 //! Transactions over several primitives, on the command line, over HTTP and with the Rust client,
 //! against a real server.
 
-use crate::common::{Server, ok, tenure_fed};
+use crate::common::{Server, http, ok, tenure_fed};
 use serde_json::{Value, json};
 use tenure_client::v1::txn_answer::Answer;
 use tenure_client::{Begun, Check, Client, Code, Error, NewJob, Step, StoredResult, v1};
@@ -461,10 +461,9 @@ fn a_refused_copy_of_an_acquire_ends_nothing() {
     let server = Server::start(&[]);
     let id = "0b7f3c1e-8a35-4f0e-9a0f-6f0d0a3c1b2d";
     let acquire = |body: &str| {
-        let url = format!("http://{}/v1/locks:acquire", server.address);
-        let header = format!("Idempotency-Key: {id}");
-        let output = std::process::Command::new("curl").args(["-s", "-H", &header, "-d", body, &url]).output().unwrap();
-        serde_json::from_slice::<serde_json::Value>(&output.stdout).unwrap()
+        let header = format!("idempotency-key: {id}\r\n");
+        let answer = http(&server.address, "POST", "/v1/locks:acquire", &header, body.as_bytes()).unwrap();
+        serde_json::from_str::<Value>(&answer.body).unwrap()
     };
     let first = r#"{"name":"mm/a","ttl_ms":"60000"}"#;
     let granted = acquire(first);
@@ -477,9 +476,7 @@ fn a_refused_copy_of_an_acquire_ends_nothing() {
     );
     // After another change, any effect of the refusal would be visible.
     ok(&server.address, &["put", "k", "v"]);
-    let url = format!("http://{}/v1/locks/mm%2Fa", server.address);
-    let lock = std::process::Command::new("curl").args(["-s", &url]).output().unwrap();
-    let lock: serde_json::Value = serde_json::from_slice(&lock.stdout).unwrap();
+    let lock: Value = serde_json::from_str(&server.get("/v1/locks/mm%2Fa").body).unwrap();
     assert_eq!(acquire(first)["token"], granted["token"]);
     assert_eq!(lock["lock"]["holders"][0]["token"], granted["token"], "{lock}");
 }

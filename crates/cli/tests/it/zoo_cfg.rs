@@ -5,7 +5,7 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
-use crate::common::{Server, TENURE, ended, free_address, ok};
+use crate::common::{STABLE_LEADER, Server, TENURE, ended, free_address, ok};
 use crate::nodes::ZooKeeperClient;
 
 fn port(address: &str) -> &str {
@@ -67,7 +67,7 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
         let (code, why) = ended(Command::new(&script).arg("start"));
         assert!(code == 64 && why.contains("start-foreground FILE"), "{why}");
         let mut command = Command::new(script);
-        command.arg("start-foreground").arg(folder.path().join("zoo.cfg")).env_clear();
+        command.arg("start-foreground").arg(folder.path().join("zoo.cfg")).arg(STABLE_LEADER).env_clear();
         command.env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
         Server::begin_by(&mut command, folder, "")
     };
@@ -97,9 +97,8 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     assert!(code == 64 && why.contains(&hint) && !path.join("tenure").exists(), "{why}");
 
     // Another member stands for the ZooKeeper.
-    let source = free_address();
-    let _source = Server::start(&["--zookeeper", &source]);
-    assert_eq!(ZooKeeperClient::connect(&source).create("/moved", b""), 0);
+    let (_source, mut client, source) = crate::nodes::start();
+    assert_eq!(client.create("/moved", b""), 0);
     let data = path.join("tenure");
     ok(&own, &["migrate", "from-zookeeper", &source, "--data-dir", data.to_str().unwrap(), "--name", "n7"]);
     let other = TcpListener::bind(other).unwrap();

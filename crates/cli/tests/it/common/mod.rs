@@ -3,45 +3,102 @@
 
 use std::fs;
 use std::io::{Read as _, Write as _};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+use std::os::fd::IntoRawFd as _;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::process::{Child, Command, Output, Stdio};
+use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use rustix::process::{Pid, Signal, kill_process};
+use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
+use rustix::process::{Pid, Resource, Rlimit, Signal, getrlimit, kill_process, setrlimit};
 use serde_json::Value;
 
 pub(crate) const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
+
+/// The limit of every wait. It only ends a test that hangs.
+pub(crate) const LIMIT: Duration = Duration::from_secs(60);
+
+/// For clusters that must keep their leader. With the default of one second, a member that is
+/// descheduled on a busy machine causes an election, during which requests are refused.
+pub(crate) const STABLE_LEADER: &str = "--election-timeout=5s";
+
+/// Replaces the default of five seconds, which a busy machine may exceed. It is below [`LIMIT`], so
+/// that the command reports its own error.
+pub(crate) const COMMAND_TIMEOUT: (&str, &str) = ("TENURE_COMMAND_TIMEOUT", "30s");
+
+const ANY_PORT: &str = "127.0.0.1:0";
+
+/// Hides the settings and contexts of the person who runs the tests from `command`. Variables that
+/// the test sets, before or after this call, stay.
+pub(crate) fn isolated(command: &mut Command) -> &mut Command {
+    let explicit: Vec<_> = command.get_envs().map(|(name, _)| name.to_owned()).collect();
+    for (name, _) in std::env::vars_os().filter(|(name, _)| !explicit.contains(name)) {
+        let text = name.to_string_lossy().to_uppercase();
+        if text.starts_with("TENURE_") || text.starts_with("ETCD_") || text.ends_with("_PROXY") {
+            command.env_remove(name);
+        }
+    }
+    if !explicit.iter().any(|name| name == "TENURE_CONTEXTS") {
+        command.env("TENURE_CONTEXTS", "/dev/null");
+    }
+    command
+}
 
 /// A `tenure` that receives the signals of a terminal, even if the tests run under `nohup` or in
 /// the background of a script. Otherwise it would inherit that these signals are ignored.
 pub(crate) fn hearing() -> Command {
     let mut command = Command::new("env");
-    command.args(["--default-signal=HUP,INT,QUIT", TENURE]);
+    isolated(&mut command).args(["--default-signal=HUP,INT,QUIT", TENURE]);
     command
 }
 
-/// A free address that no other test gets. It is below the range of ephemeral ports, because the
-/// system could soon assign one of those to a connection or to another test.
-pub(crate) fn free_address() -> String {
-    const PORTS: std::ops::Range<u32> = 10_000..30_000;
-    static GIVEN: AtomicU32 = AtomicU32::new(0);
-    let is_free = |port: &u32| TcpListener::bind(format!("127.0.0.1:{port}")).is_ok();
-    let count = PORTS.end - PORTS.start;
-    let next = || {
-        PORTS.start + std::process::id().wrapping_mul(97).wrapping_add(GIVEN.fetch_add(1, Ordering::Relaxed)) % count
-    };
-    let port = std::iter::repeat_with(next).take(count as usize).find(is_free).expect("some port is free");
-    format!("127.0.0.1:{port}")
+/// Binds a socket that does not listen. While it is open, Linux gives its port to no `bind` of port
+/// 0 and to no `connect`, and refuses connections, but a server with `SO_REUSEADDR` can listen.
+fn reserve(address: &str) -> std::io::Result<TcpListener> {
+    let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    net::sockopt::set_socket_reuseaddr(&socket, true)?;
+    net::bind(&socket, &address.parse::<SocketAddr>().unwrap())?;
+    Ok(socket.into())
 }
 
-pub(crate) fn wait_for(what: &str, limit: Duration, mut ready: impl FnMut() -> bool) {
-    let until = Instant::now() + limit;
+/// An address that is reserved until the tests end. Only the caller may listen there.
+pub(crate) fn free_address() -> String {
+    raise_file_limit();
+    let socket = reserve(ANY_PORT).unwrap();
+    let address = socket.local_addr().unwrap().to_string();
+    let _stays_open = socket.into_raw_fd();
+    address
+}
+
+/// The usual soft limit of 1,024 is too low for the reserved ports and connections of all tests.
+fn raise_file_limit() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).unwrap();
+}
+
+pub(crate) fn wait_for(what: &str, mut ready: impl FnMut() -> bool) {
+    let began = Instant::now();
     while !ready() {
-        assert!(Instant::now() < until, "gave up waiting for {what}");
-        std::thread::sleep(Duration::from_millis(10));
+        assert!(began.elapsed() < LIMIT, "gave up waiting for {what}");
+        pause(began);
     }
+}
+
+/// Polls less often the longer a wait lasts, because many polls start a process.
+fn pause(began: Instant) {
+    std::thread::sleep((began.elapsed() / 10).clamp(Duration::from_millis(5), Duration::from_millis(90)));
+}
+
+/// Whether the machine is idle, so that tests may assert how long something takes.
+pub(crate) fn has_time_limits() -> bool {
+    std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
+}
+
+/// Asserts a latency, but only with [`has_time_limits`].
+#[track_caller]
+pub(crate) fn assert_fast(what: &str, took: Duration, limit: Duration) {
+    assert!(!has_time_limits() || took < limit, "{what} took {took:?}");
 }
 
 pub(crate) struct Server {
@@ -49,6 +106,8 @@ pub(crate) struct Server {
     pub(crate) address: String,
     pub(crate) data: PathBuf,
     pub(crate) folder: tempfile::TempDir,
+    /// Keeps the port of a server that chose it, from its first end until the test ends.
+    reservation: Option<TcpListener>,
 }
 
 impl Server {
@@ -59,34 +118,38 @@ impl Server {
     }
 
     pub(crate) fn start_in(folder: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
-        let mut server = Self::begin_in(folder, data, flags);
-        server.await_ready();
-        server
+        Self::start_by(&mut Command::new(TENURE), folder, data, flags)
     }
 
     /// Starts a server with a limit on open files.
     pub(crate) fn start_with_files(files: u32, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let (address, data) = (free_address(), folder.path().join("data"));
+        let data = folder.path().join("data");
         let mut program = Command::new("sh");
         program.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\""), TENURE]);
-        let process = spawn_by(&mut program, &address, &data, folder.path(), flags);
-        let mut server = Self { process, address, data, folder };
+        Self::start_by(&mut program, folder, data, flags)
+    }
+
+    /// Starts `tenure serve` by `program`, which is `tenure` or passes its arguments on to it.
+    pub(crate) fn start_by(program: &mut Command, folder: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
+        // Another log level may hide the line with the address.
+        let address = if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
+        let process = spawn_by(program, &address, &data, folder.path(), flags);
+        let mut server = Self { process, address, data, folder, reservation: None };
+        if server.address == ANY_PORT {
+            server.address = server.logged_address("serving on ");
+        }
         server.await_ready();
         server
     }
 
-    /// Starts a member without waiting for it, because it is ready only with the others.
+    /// Starts a member without waiting for it, because it is ready only with the others. It logs
+    /// its address only then, so it gets a reserved address.
     pub(crate) fn begin(flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
-        Self::begin_in(folder, data, flags)
-    }
-
-    fn begin_in(folder: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
-        let address = free_address();
+        let (address, data) = (free_address(), folder.path().join("data"));
         let process = spawn(&address, &data, folder.path(), flags);
-        Self { process, address, data, folder }
+        Self { process, address, data, folder, reservation: None }
     }
 
     /// Starts a member with flags of etcd, which must have the same address.
@@ -94,39 +157,69 @@ impl Server {
         let folder = tempfile::tempdir().unwrap();
         let data = folder.path().join("data");
         let process = spawn_etcd(&data, folder.path(), flags);
-        Self { process, address: address.to_owned(), data, folder }
+        Self { process, address: address.to_owned(), data, folder, reservation: None }
     }
 
     /// Starts a member by any command. `address` is where it will listen.
     pub(crate) fn begin_by(command: &mut Command, folder: tempfile::TempDir, address: &str) -> Self {
         let process = spawn_logged(command, folder.path());
-        Self { process, address: address.to_owned(), data: folder.path().to_owned(), folder }
+        Self { process, address: address.to_owned(), data: folder.path().to_owned(), folder, reservation: None }
     }
 
     pub(crate) fn begin_as_etcd_again(&mut self, flags: &[String]) {
         self.process = spawn_etcd(&self.data, self.folder.path(), flags);
     }
 
-    pub(crate) fn await_ready(&mut self) {
-        let until = Instant::now() + Duration::from_secs(20);
-        while !http(&self.address, "GET", "/readyz", "", b"").is_ok_and(|answer| answer.status == 200) {
+    /// Polls until `found` returns a value, and fails with the log if the server ends first.
+    fn poll<T>(&mut self, what: &str, found: impl Fn(&Self) -> Option<T>) -> T {
+        let began = Instant::now();
+        loop {
+            if let Some(value) = found(self) {
+                return value;
+            }
             let ended = self.process.try_wait().unwrap();
             assert!(ended.is_none(), "the server ended: {ended:?}\n{}", self.log());
-            assert!(Instant::now() < until, "the server did not get ready\n{}", self.log());
-            std::thread::sleep(Duration::from_millis(10));
+            assert!(began.elapsed() < LIMIT, "gave up waiting for {what}\n{}", self.log());
+            pause(began);
         }
+    }
+
+    /// Waits for `prefix` in the log, and returns the address after its last occurrence.
+    pub(crate) fn logged_address(&mut self, prefix: &str) -> String {
+        self.poll(&format!("the log to say `{prefix}`"), |server| {
+            let log = server.log();
+            let (address, _) = log.rsplit_once(prefix)?.1.split_once([' ', ',', '"', '\n'])?;
+            Some(address.to_owned())
+        })
+    }
+
+    pub(crate) fn await_ready(&mut self) {
+        self.poll("the server to get ready", |server| {
+            http(&server.address, "GET", "/readyz", "", b"").ok().filter(|response| response.status == 200)
+        });
     }
 
     /// Sends SIGTERM. The server must end with success, and its folder is free afterwards.
     pub(crate) fn stop(&mut self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
-        let status = self.process.wait().unwrap();
-        assert!(status.success(), "a clean stop: {status}\n{}", self.log());
+        let (code, log) = self.await_end();
+        assert_eq!(code, 0, "a clean stop\n{log}");
     }
 
     pub(crate) fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
+        self.keep_port();
+    }
+
+    /// Reserves the port after the process has ended. No other test can have taken it in between:
+    /// the server closed the connection of each `http` call first, as in `await_ready`, and Linux
+    /// keeps the port of such a connection for a minute (TIME_WAIT).
+    fn keep_port(&mut self) {
+        if self.reservation.is_none() && self.address.starts_with("127.0.0.1:") {
+            // This fails if the test already listens there, which keeps the port too.
+            self.reservation = reserve(&self.address).ok();
+        }
     }
 
     /// Stops the process until the test ends: it exists, but does not answer.
@@ -145,6 +238,7 @@ impl Server {
     }
 
     pub(crate) fn begin_again(&mut self, flags: &[&str]) {
+        self.keep_port();
         self.process = spawn(&self.address, &self.data, self.folder.path(), flags);
     }
 
@@ -155,22 +249,19 @@ impl Server {
         let mut program = Command::new(TENURE);
         program.env("LD_PRELOAD", library).env("FAKETIME", "+4000d");
         self.process = spawn_by(&mut program, &self.address, &self.data, self.folder.path(), flags);
-        // The library would leave these behind when the server is killed.
-        for name in ["faketime_shm_", "sem.faketime_sem_"] {
-            let _ = std::fs::remove_file(format!("/dev/shm/{name}{}", self.process.id()));
-        }
     }
 
     /// Waits until it ends by itself, and returns the exit code and the log.
     pub(crate) fn await_end(&mut self) -> (i32, String) {
-        let until = Instant::now() + Duration::from_secs(20);
+        let began = Instant::now();
         let code = loop {
             match self.process.try_wait().unwrap() {
                 Some(status) => break status.code(),
-                None => assert!(Instant::now() < until, "it is still running, but should have ended\n{}", self.log()),
+                None => assert!(began.elapsed() < LIMIT, "it is still running, but should have ended\n{}", self.log()),
             }
-            std::thread::sleep(Duration::from_millis(10));
+            pause(began);
         };
+        self.keep_port();
         (code.unwrap_or(-1), self.log())
     }
 
@@ -185,7 +276,11 @@ impl Server {
 
     /// Waits for a text in the log, which may appear after the server already answers.
     pub(crate) fn await_log(&self, text: &str) {
-        wait_for(&format!("the log to say `{text}`"), Duration::from_secs(10), || self.log().contains(text));
+        let began = Instant::now();
+        while !self.log().contains(text) {
+            assert!(began.elapsed() < LIMIT, "gave up waiting for the log to say `{text}`\n{}", self.log());
+            pause(began);
+        }
     }
 
     pub(crate) fn resident_bytes(&self) -> u64 {
@@ -215,6 +310,10 @@ impl Drop for Server {
     fn drop(&mut self) {
         let _ = self.process.kill();
         let _ = self.process.wait();
+        // libfaketime leaves these behind when a server of `begin_years_later` is killed.
+        for name in ["faketime_shm_", "sem.faketime_sem_"] {
+            let _ = fs::remove_file(format!("/dev/shm/{name}{}", self.process.id()));
+        }
     }
 }
 
@@ -231,8 +330,9 @@ fn spawn_etcd(data: &Path, folder: &Path, flags: &[String]) -> Child {
 }
 
 fn spawn_logged(program: &mut Command, folder: &Path) -> Child {
+    raise_file_limit();
     let log = fs::OpenOptions::new().create(true).append(true).open(folder.join("log")).unwrap();
-    program.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
+    isolated(program).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 
 /// The output of a command, and its exit code.
@@ -248,18 +348,9 @@ pub(crate) fn tenure(endpoints: &str, args: &[&str]) -> Said {
 }
 
 pub(crate) fn tenure_fed(endpoints: &str, args: &[&str], input: &str) -> Said {
-    let mut process = Command::new(TENURE)
-        .args(args)
-        .env("TENURE_ENDPOINTS", endpoints)
-        // The person who runs the tests may have contexts.
-        .env("TENURE_CONTEXTS", "/dev/null")
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .unwrap();
-    process.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
-    let output = process.wait_with_output().unwrap();
+    let mut command = Command::new(TENURE);
+    isolated(&mut command).args(args).env("TENURE_ENDPOINTS", endpoints).envs([COMMAND_TIMEOUT]);
+    let output = run(&mut command, input);
     let text = |bytes| String::from_utf8(bytes).unwrap();
     Said { code: output.status.code().unwrap_or(-1), out: text(output.stdout), err: text(output.stderr) }
 }
@@ -277,33 +368,34 @@ pub(crate) fn json(endpoints: &str, args: &[&str]) -> Value {
 
 /// Runs a `tenure serve` that must refuse to start, and returns its exit code and standard error.
 pub(crate) fn refused(data: &Path, flags: &[&str]) -> (i32, String) {
-    let address = free_address();
     let mut command = Command::new(TENURE);
     command.args(["serve", "--data-dir"]).arg(data);
     if !flags.contains(&"--listen") {
-        command.args(["--listen", &address]);
+        command.args(["--listen", ANY_PORT]);
     }
     ended(command.args(flags))
 }
 
-/// Runs a command that must end by itself within ten seconds.
+/// Runs a command that must end by itself, and returns its exit code and standard error.
 pub(crate) fn ended(command: &mut Command) -> (i32, String) {
-    let mut process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let until = Instant::now() + Duration::from_secs(10);
-    let status = loop {
-        if let Some(status) = process.try_wait().unwrap() {
-            break status;
-        }
-        if Instant::now() > until {
-            process.kill().unwrap();
-            process.wait().unwrap();
-            panic!("it is still running, but should have refused: {command:?}");
-        }
-        std::thread::sleep(Duration::from_millis(10));
-    };
-    let mut text = String::new();
-    process.stderr.take().unwrap().read_to_string(&mut text).unwrap();
-    (status.code().unwrap_or(-1), text)
+    let output = run(isolated(command), "");
+    (output.status.code().unwrap_or(-1), String::from_utf8(output.stderr).unwrap())
+}
+
+/// Like `Command::output`, with `input` on standard input, but kills a command that hangs.
+pub(crate) fn run(command: &mut Command, input: &str) -> Output {
+    let process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+    let mut process = process.unwrap_or_else(|error| panic!("cannot run {command:?}: {error}"));
+    let (pid, input, (sender, output)) = (Pid::from_child(&process), input.to_owned(), mpsc::channel());
+    std::thread::spawn(move || {
+        // The command may end without reading its input.
+        let _ = process.stdin.take().unwrap().write_all(input.as_bytes());
+        let _ = sender.send(process.wait_with_output().unwrap());
+    });
+    output.recv_timeout(LIMIT).unwrap_or_else(|_| {
+        let _ = kill_process(pid, Signal::KILL);
+        panic!("it is still running, but should have ended: {command:?}")
+    })
 }
 
 #[derive(Debug)]
@@ -322,7 +414,7 @@ pub(crate) fn metric(address: &str, name: &str) -> f64 {
 /// Sends one HTTP/1.1 request on a new connection. `headers` are whole lines.
 pub(crate) fn http(address: &str, method: &str, path: &str, headers: &str, body: &[u8]) -> std::io::Result<Answer> {
     let mut stream = TcpStream::connect(address)?;
-    stream.set_read_timeout(Some(Duration::from_secs(20)))?;
+    stream.set_read_timeout(Some(LIMIT))?;
     let length = body.len();
     let head = format!(
         "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"

@@ -1,10 +1,11 @@
 //! Situations where a client could get a wrong answer, or the answer of another client.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::time::Instant;
 
 use super::Gate;
 use super::app::{App, Latch, answer, charge};
-use super::wire::{LIMIT, Line, Message, request, try_ask};
+use super::wire::{Line, Message, request, try_ask};
 use crate::common::{Server, ok, wait_for};
 use base64::Engine as _;
 use base64::prelude::{BASE64_STANDARD, BASE64_URL_SAFE_NO_PAD};
@@ -46,7 +47,10 @@ fn a_replay_keeps_the_headers_of_the_application() {
         answer(line, 201, &format!("{kept}{left}"), "made")
     });
     let gate = Gate::before(&app);
+    let began = Instant::now();
     let (first, again) = (gate.keyed("/a", "k", "", "{}"), gate.keyed("/a", "k", "", "{}"));
+    // Each response computes its times anew, and rounds them to seconds.
+    let tolerance = began.elapsed().as_secs() + 2;
     assert_eq!((first.summary(), again.summary()), ("201 made".to_owned(), "201 made, again".to_owned()));
     let kept = ["content-type", "location", "etag", "x-frame-options", "content-security-policy", "cache-control"];
     for name in kept {
@@ -58,10 +62,11 @@ fn a_replay_keeps_the_headers_of_the_application() {
         assert!(!first.has(name) && !again.has(name), "{name} belongs to one connection: {first:?}");
     }
     assert!(first.has("traceparent") && !again.has("traceparent"), "{again:?}");
-    assert!(again.header("age").parse::<u32>().unwrap() < 60, "{again:?}");
+    assert!(again.header("age").parse::<u64>().unwrap() <= tolerance, "{again:?}");
     assert!(!again.header("date").contains("1970"), "{again:?}");
     let expires = [&first, &again].map(|it| it.header("idempotency-key-expires"));
-    assert!(expires[0].ends_with(" GMT") && expires[0] == expires[1], "{expires:?}");
+    let seconds = expires.each_ref().map(|date| jiff::fmt::rfc2822::parse(date).unwrap().timestamp().as_second());
+    assert!(expires[0].ends_with(" GMT") && seconds[0].abs_diff(seconds[1]) <= tolerance, "{expires:?}");
 }
 
 /// The cookie of a sign-up is not stored, so the replay reports that it is missing.
@@ -497,7 +502,7 @@ fn a_client_that_was_cut_off_gets_the_whole_answer_later() {
     assert_eq!(gate.ask("POST /a", "Idempotency-Key: k\r\n", "{}").summary(), "409 in-flight");
     latch.open();
     let result = || gate.ask("POST /a", "Idempotency-Key: k\r\n", "{}").summary();
-    wait_for("the answer", LIMIT, || result() != "409 in-flight");
+    wait_for("the answer", || result() != "409 in-flight");
     assert_eq!(result(), "200 first second, again");
 }
 

@@ -3,16 +3,17 @@
 
 use std::io::Result;
 use std::net::{Shutdown, TcpListener, TcpStream};
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 
-use super::wire::{LIMIT, Line, Message};
+use super::wire::{Line, Message};
 use crate::common::{free_address, wait_for};
 
 pub(crate) struct App {
     pub(crate) address: String,
     shared: Arc<Shared>,
+    listener: Arc<TcpListener>,
     listening: Option<JoinHandle<()>>,
 }
 
@@ -20,7 +21,6 @@ pub(crate) struct App {
 struct Shared {
     requests: Mutex<Vec<Message>>,
     connections: Mutex<Vec<TcpStream>>,
-    ended: AtomicBool,
 }
 
 impl App {
@@ -58,14 +58,11 @@ impl App {
     }
 
     fn raw(address: &str, talk: impl Fn(&Shared, &mut Line) -> Result<()> + Send + Sync + 'static) -> Self {
-        let listener = TcpListener::bind(address).unwrap();
+        let listener = Arc::new(TcpListener::bind(address).unwrap());
         let shared = Arc::new(Shared::default());
-        let (theirs, talk) = (shared.clone(), Arc::new(talk));
+        let (theirs, talk, accepting) = (shared.clone(), Arc::new(talk), listener.clone());
         let listening = std::thread::spawn(move || {
-            for stream in listener.incoming().map_while(Result::ok) {
-                if theirs.ended.load(Ordering::SeqCst) {
-                    break;
-                }
+            for stream in accepting.incoming().map_while(Result::ok) {
                 theirs.connections.lock().unwrap().push(stream.try_clone().unwrap());
                 let (shared, talk) = (theirs.clone(), talk.clone());
                 std::thread::spawn(move || {
@@ -75,7 +72,7 @@ impl App {
                 });
             }
         });
-        Self { address: address.to_owned(), shared, listening: Some(listening) }
+        Self { address: address.to_owned(), shared, listener, listening: Some(listening) }
     }
 
     /// Each request is a charge, and the answer has its number.
@@ -108,15 +105,15 @@ impl App {
     }
 
     pub(crate) fn await_runs(&self, count: usize) {
-        wait_for(&format!("{count} requests at the application"), LIMIT, || self.runs() >= count);
+        wait_for(&format!("{count} requests at the application"), || self.runs() >= count);
     }
 }
 
 impl Drop for App {
     /// Ends like a process: the port and all connections are closed.
     fn drop(&mut self) {
-        self.shared.ended.store(true, Ordering::SeqCst);
-        let _ = TcpStream::connect(&self.address);
+        // Closing is not enough: a process that another test is starting may still have a copy.
+        let _ = rustix::net::shutdown(&*self.listener, rustix::net::Shutdown::Both);
         let _ = self.listening.take().map(JoinHandle::join);
         for connection in self.shared.connections.lock().unwrap().drain(..) {
             let _ = connection.shutdown(Shutdown::Both);

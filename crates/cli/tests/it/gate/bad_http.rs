@@ -3,11 +3,11 @@
 
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::TcpStream;
-use std::time::Duration;
 
 use super::Gate;
 use super::app::{App, answer, charge};
 use super::wire::{Line, request};
+use crate::common::LIMIT;
 
 const HIDDEN: &str = "GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n";
 
@@ -15,7 +15,7 @@ const HIDDEN: &str = "GET /hidden HTTP/1.1\r\nHost: a\r\n\r\n";
 /// do.
 fn answers_to(gate: &Gate, bytes: impl AsRef<[u8]>) -> String {
     let mut stream = TcpStream::connect(&gate.address).unwrap();
-    stream.set_read_timeout(Some(Duration::from_secs(10))).unwrap();
+    stream.set_read_timeout(Some(LIMIT)).unwrap();
     stream.write_all(bytes.as_ref()).unwrap();
     let mut answers = Vec::new();
     let ended = stream.read_to_end(&mut answers);

@@ -1,11 +1,11 @@
-//! Checks that a key runs only once: hundreds of clients repeat the same request, while connections
+//! Checks that a key runs only once: many clients repeat the same request, while connections
 //! on both sides of the gate are cut at random bytes and the gate is killed.
 //!
 //! For each key, the application gets the request at most once. All answers that arrive are equal,
 //! and come from that run. Each client finally gets the answer or `needs-reconcile`, and then
 //! `tenure gate list` shows the key.
 //!
-//! `GATE_PROOF=whole` runs many more rounds, with another seed each time.
+//! `GATE_PROOF=whole` runs many more rounds and clients, with another seed each time.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -16,9 +16,7 @@ use std::time::{Duration, Instant};
 use super::app::{App, answer};
 use super::wire::try_ask;
 use super::{Gate, at_once};
-use crate::common::{free_address, ok};
-
-const CLIENTS: usize = 500;
+use crate::common::{LIMIT, free_address, ok};
 
 /// Pseudo-random numbers from a seed.
 struct Dice(AtomicU64);
@@ -41,8 +39,10 @@ impl Dice {
 /// Forwards connections to `target`, and cuts one in `odds` of them after some bytes. Returns the
 /// address where it listens. It ends with the tests.
 fn breaking_wire(target: String, odds: u64, dice: Arc<Dice>, cuts: Arc<AtomicUsize>) -> String {
-    let address = free_address();
-    let listener = TcpListener::bind(&address).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    // Hundreds of clients connect at once, and each overflow of the backlog costs a second.
+    rustix::net::listen(&listener, 4_096).unwrap();
+    let address = listener.local_addr().unwrap().to_string();
     std::thread::spawn(move || {
         for client in listener.incoming().map_while(Result::ok) {
             let Ok(server) = TcpStream::connect(&target) else { continue };
@@ -80,7 +80,8 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, most: u64, cuts: &AtomicUsize)
 #[test]
 fn a_key_runs_once_whatever_breaks() {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let (rounds, seed) = if super::is_whole_proof() { (20, now) } else { (3, 1) };
+    let is_whole_proof = std::env::var("GATE_PROOF").is_ok_and(|value| value == "whole");
+    let (rounds, clients, seed) = if is_whole_proof { (20, 500, now) } else { (3, 100, 1) };
     let dice = Arc::new(Dice(AtomicU64::new(seed)));
     let cuts = Arc::new(AtomicUsize::new(0));
     let app = App::start({
@@ -91,7 +92,7 @@ fn a_key_runs_once_whatever_breaks() {
         }
     });
     let to_app = breaking_wire(app.address.clone(), 3, dice.clone(), cuts.clone());
-    let mut gate = Gate::start(&format!("http://{to_app}"), "", &[]);
+    let mut gate = Gate::start(&format!("http://{to_app}"), "", &["--listen", &free_address()]);
     let to_gate = breaking_wire(gate.address.clone(), 4, dice.clone(), cuts.clone());
     let (mut answered, mut unknown) = (0, 0);
     for round in 0.. {
@@ -102,7 +103,7 @@ fn a_key_runs_once_whatever_breaks() {
         let key = format!("round-{round}");
         let headers = format!("Idempotency-Key: {key}\r\n");
         let results = std::thread::scope(|scope| {
-            let clients = scope.spawn(|| at_once(CLIENTS, |_| insist(&to_gate, &headers, &dice)));
+            let insisting = scope.spawn(|| at_once(clients, |_| insist(&to_gate, &headers, &dice)));
             // The first round and the additional ones have no kill, so that some clients get an
             // answer.
             for _ in 0..if round < rounds { round.min(2) } else { 0 } {
@@ -110,7 +111,7 @@ fn a_key_runs_once_whatever_breaks() {
                 gate.kill();
                 gate.start_again();
             }
-            clients.join().unwrap()
+            insisting.join().unwrap()
         });
         let runs: Vec<_> = app.requests().into_iter().filter(|it| it.header("tenure-key") == key && it.whole).collect();
         let what = format!("seed {seed}, round {round}: {} runs, {results:?}", runs.len());
@@ -120,7 +121,7 @@ fn a_key_runs_once_whatever_breaks() {
             answers.iter().all(|result| runs.len() == 1 && **result == format!("charge {}", runs[0].number)),
             "{what}"
         );
-        if answers.len() < CLIENTS {
+        if answers.len() < clients {
             unknown += 1;
             let list = ok(gate.records(), &["gate", "list"]);
             assert!(list.contains(&key), "{what}\n{list}");
@@ -128,13 +129,13 @@ fn a_key_runs_once_whatever_breaks() {
         answered += usize::from(!answers.is_empty());
     }
     let cuts = cuts.load(Ordering::Relaxed);
-    println!("{rounds} rounds of {CLIENTS} clients: {answered} answered, {unknown} unknown, {cuts} connections cut");
+    println!("{rounds} rounds of {clients} clients: {answered} answered, {unknown} unknown, {cuts} connections cut");
     assert!(cuts > 0 && answered > 0);
 }
 
 /// Repeats the request until the outcome is known.
 fn insist(address: &str, headers: &str, dice: &Dice) -> String {
-    let until = Instant::now() + Duration::from_secs(60);
+    let until = Instant::now() + LIMIT;
     let mut last = String::new();
     while Instant::now() < until {
         match try_ask(address, "POST /charge", headers, "{\"cents\":100}") {

@@ -32,10 +32,10 @@ mod wire;
 use std::fs;
 use std::process::{Child, Command, ExitStatus, Stdio};
 
-use crate::common::{TENURE, free_address, wait_for};
+use crate::common::{TENURE, isolated, wait_for};
 use app::App;
 use rustix::process::{Pid, Signal, kill_process};
-use wire::{LIMIT, Message, ask};
+use wire::{Message, ask};
 
 pub(crate) struct Gate {
     process: Child,
@@ -63,13 +63,17 @@ impl Gate {
     /// `program` runs the command in its arguments.
     fn start_by(program: Command, upstream: &str, settings: &str, flags: &[&str]) -> Self {
         let folder = tempfile::tempdir().unwrap();
-        let address = free_address();
-        let mut all = ["gate", "--listen", &address].map(str::to_owned).to_vec();
+        let mut all = vec!["gate".to_owned()];
+        if !flags.contains(&"--listen") {
+            all.extend(["--listen", "127.0.0.1:0"].map(str::to_owned));
+        }
         if !upstream.is_empty() {
             all.push(upstream.to_owned());
         }
         if !flags.contains(&"--endpoints") {
             all.extend(["--data-dir".to_owned(), folder.path().join("data").display().to_string()]);
+            // Only the tests of an outage, which have a separate server, let this timeout expire.
+            all.extend(["--records-listen", "127.0.0.1:0", "--command-timeout", "60s"].map(str::to_owned));
         }
         if !settings.is_empty() {
             let file = folder.path().join("gate.toml");
@@ -78,19 +82,19 @@ impl Gate {
         }
         all.extend(flags.iter().map(|&flag| flag.to_owned()));
         let process = spawn(program, &all, &folder);
-        let mut gate = Self { process, address, output: String::new(), flags: all, folder };
+        let mut gate = Self { process, address: String::new(), output: String::new(), flags: all, folder };
         gate.await_ready();
         gate
     }
 
     fn await_ready(&mut self) {
-        wait_for("the gate to serve", LIMIT, || {
+        wait_for("the gate to serve", || {
             let ended = self.process.try_wait().unwrap();
             assert!(ended.is_none(), "the gate ended: {ended:?}\n{}", self.log());
             self.output = fs::read_to_string(self.folder.path().join("out")).unwrap();
             self.output.contains("pages: ") && self.output.ends_with('\n')
         });
-        assert_eq!(self.line("gate"), format!("http://{}", self.address));
+        self.address = self.line("gate").strip_prefix("http://").unwrap().to_owned();
     }
 
     /// The value of a line that it printed, such as `records`.
@@ -115,6 +119,16 @@ impl Gate {
         fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
     }
 
+    /// Waits for a line of the log with this text, which may appear after the response.
+    fn await_log(&self, text: &str) -> String {
+        let find = || {
+            let log = self.log();
+            log.split_inclusive('\n').find(|line| line.contains(text) && line.ends_with('\n')).map(str::to_owned)
+        };
+        wait_for(&format!("the log to say `{text}`"), || find().is_some());
+        find().unwrap()
+    }
+
     fn kill(&mut self) {
         self.process.kill().unwrap();
         self.process.wait().unwrap();
@@ -126,14 +140,14 @@ impl Gate {
 
     fn await_end(&mut self) -> ExitStatus {
         let mut ended = None;
-        wait_for("the gate to end", LIMIT, || {
+        wait_for("the gate to end", || {
             ended = self.process.try_wait().unwrap();
             ended.is_some()
         });
         ended.unwrap()
     }
 
-    /// Starts the same command in the same folder.
+    /// Starts the same command in the same folder. The address changes, unless `--listen` sets it.
     fn start_again(&mut self) {
         self.process = spawn(Command::new(TENURE), &self.flags, &self.folder);
         self.await_ready();
@@ -164,12 +178,7 @@ impl Drop for Gate {
 fn spawn(mut program: Command, flags: &[String], folder: &tempfile::TempDir) -> Child {
     let log = fs::OpenOptions::new().create(true).append(true).open(folder.path().join("log")).unwrap();
     let out = fs::File::create(folder.path().join("out")).unwrap();
-    program.args(flags).stdin(Stdio::null()).stdout(out).stderr(log).spawn().unwrap()
-}
-
-/// Whether the tests may take minutes, as in `cargo xtask proof gate`.
-fn is_whole_proof() -> bool {
-    std::env::var("GATE_PROOF").is_ok_and(|value| value == "whole")
+    isolated(&mut program).args(flags).stdin(Stdio::null()).stdout(out).stderr(log).spawn().unwrap()
 }
 
 /// Calls `act` on `count` threads at the same time, and returns the results.

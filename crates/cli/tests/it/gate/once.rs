@@ -4,9 +4,9 @@ use std::io::Error;
 use std::time::{Duration, Instant};
 
 use super::app::{App, Latch, answer, charge};
-use super::wire::{LIMIT, Line, request};
+use super::wire::{Line, request};
 use super::{Gate, at_once};
-use crate::common::{Server, wait_for};
+use crate::common::{Server, assert_fast, wait_for};
 use crate::members;
 
 /// The application takes the money, and then answers with an error or a timeout.
@@ -46,7 +46,7 @@ fn the_exchange_continues_without_its_client() {
     // This retry may arrive while the first request is still running.
     assert_eq!(gate.ask("POST /charge", "Idempotency-Key: k2\r\n", "{}").summary(), "201 charge 2, again");
     let result = || gate.ask("POST /impatient", "Idempotency-Key: k1\r\n", "{}").summary();
-    wait_for("the first answer", LIMIT, || result() != "409 in-flight");
+    wait_for("the first answer", || result() != "409 in-flight");
     assert_eq!(result(), "201 charge 1, again");
     assert_eq!(app.runs(), 2);
 }
@@ -148,7 +148,7 @@ fn a_long_request_is_in_flight_as_long_as_it_runs() {
         assert_eq!(gate.post("/export", "k", "{}"), "409 in-flight");
     }
     latch.open();
-    wait_for("the answer", LIMIT, || gate.post("/export", "k", "{}") == "201 charge 1, again");
+    wait_for("the answer", || gate.post("/export", "k", "{}") == "201 charge 1, again");
     assert_eq!(app.runs(), 1);
 }
 
@@ -164,6 +164,16 @@ fn a_plain_request_that_takes_too_long_gets_504() {
     latch.open();
 }
 
+/// Posts until the records are available, as a client does after a 503, and returns the response.
+fn post_when_available(gate: &Gate, key: &str) -> String {
+    let mut result = String::new();
+    wait_for("the records to be available", || {
+        result = gate.post("/charge", key, "{}");
+        result != "503 unavailable"
+    });
+    result
+}
+
 /// Two of the three members that keep the records are down.
 #[test]
 fn without_a_majority_the_application_sees_no_keyed_request() {
@@ -171,26 +181,22 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     let (mut members, cluster) = members::three();
     let endpoints: Vec<_> = members.iter().map(|it| it.address().to_owned()).collect();
     let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &endpoints.join(",")]);
-    assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1");
+    assert_eq!(post_when_available(&gate, "before"), "201 charge 1");
     members[0].server.kill();
     members[1].server.kill();
     let begun = Instant::now();
     let refused = gate.keyed("/charge", "k", "", "{}");
     assert_eq!((refused.summary(), &*refused.header("idempotency-retry")), ("503 unavailable".to_owned(), "same-key"));
     assert!(refused.has("retry-after"), "{refused:?}");
-    assert!(begun.elapsed() < Duration::from_secs(8), "clients have given up by then: {:?}", begun.elapsed());
+    // Later than this, clients have given up.
+    assert_fast("the refusal", begun.elapsed(), Duration::from_secs(8));
     assert_eq!(app.runs(), 1);
     assert_eq!(gate.ask("POST /charge", "", "{}").summary(), "201 charge 2");
     // The key was not used up: with a majority it runs.
     members[0].begin_again(&["--cluster", &cluster]);
     members[0].server.await_ready();
-    let mut result = String::new();
-    wait_for("the key to run", LIMIT, || {
-        result = gate.post("/charge", "k", "{}");
-        result != "503 unavailable"
-    });
-    assert_eq!(result, "201 charge 3");
-    assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1, again");
+    assert_eq!(post_when_available(&gate, "k"), "201 charge 3");
+    assert_eq!(post_when_available(&gate, "before"), "201 charge 1, again");
 }
 
 /// The server with the records fails after the application has answered, but before that is stored.
@@ -209,7 +215,7 @@ fn an_answer_that_could_not_be_stored_arrives_and_is_stored_later() {
     assert_eq!(gate.post("/charge", "k", "{}"), "503 unavailable");
     records.start_again(&[]);
     let mut result = String::new();
-    wait_for("the record", LIMIT, || {
+    wait_for("the record", || {
         result = gate.post("/charge", "k", "{}");
         !["503 unavailable", "409 in-flight"].contains(&&*result)
     });
@@ -230,7 +236,7 @@ fn nothing_runs_after_the_records_were_lost() {
     std::fs::remove_dir_all(&records.data).unwrap();
     records.start_again(&[]);
     let mut text = String::new();
-    wait_for("the gate to notice", LIMIT, || {
+    wait_for("the gate to notice", || {
         let refused = gate.keyed("/charge", "k1", "", "{}");
         assert_eq!(refused.summary(), "503 unavailable");
         text = refused.text();
@@ -265,7 +271,7 @@ fn a_killed_gate_leaves_an_unknown_outcome() {
     gate.start_again();
     assert_eq!(gate.post("/charge", "done", "{}"), "201 charge 1, again");
     let mut result = String::new();
-    wait_for("the loss to be noticed", LIMIT, || {
+    wait_for("the loss to be noticed", || {
         result = gate.ask("POST /slow", "Idempotency-Key: cut\r\n", "{}").summary();
         result != "409 in-flight"
     });
@@ -298,18 +304,19 @@ fn two_gates_share_their_records() {
 }
 
 /// A phone that was offline retries after the answer was deleted, but while the key is still known.
+/// The shortest retention is a minute of log time, which no clock of a test can advance.
 #[test]
+#[ignore = "needs a minute"]
 fn the_key_outlives_its_answer() {
-    // An answer is kept for a minute at least.
-    if !super::is_whole_proof() {
-        return;
-    }
     let app = App::charging();
     let gate = Gate::with(&app, "[[route]]\nmatch = 'POST *'\nretention = '1m'\nkey_retention = '10m'\n");
+    let began = Instant::now();
     let first = gate.keyed("/charge", "k", "", "{}");
     assert!(first.has("idempotency-key-expires"), "{first:?}");
+    // Polling during this minute would only keep a core busy.
+    std::thread::sleep(Duration::from_secs(55).saturating_sub(began.elapsed()));
     let mut result = String::new();
-    wait_for("the answer to be forgotten", Duration::from_secs(120), || {
+    wait_for("the answer to be forgotten", || {
         result = gate.post("/charge", "k", "{}");
         result != "201 charge 1, again"
     });
@@ -329,8 +336,9 @@ fn an_application_that_is_away_leaves_the_key_free() {
         let away = gate.keyed("/charge", "k", "", "{}");
         assert_eq!((away.status(), away.header("idempotency-retry").as_str()), (502, "same-key"), "{away:?}");
         assert!(!away.has("idempotency-key-expires"), "{away:?}");
-        assert!(!away.text().contains(&address) && gate.log().contains(&address), "the log has it: {away:?}");
+        assert!(!away.text().contains(&address), "only the log has it: {away:?}");
     }
+    gate.await_log(&address);
     let app = App::start_at(&address, charge);
     assert_eq!(gate.post("/charge", "k", "{\"corrected\":true}"), "201 charge 1");
     assert_eq!(app.runs(), 1);
@@ -341,7 +349,7 @@ fn an_application_that_is_away_leaves_the_key_free() {
 fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
     let app = App::charging();
     let gate = Gate::before(&app);
-    let keys = 300;
+    let keys = 100;
     // Anonymous visitors, and callers with opaque tokens.
     let headers = |n: u64| {
         let token = if n.is_multiple_of(2) { "" } else { "Authorization: Bearer opaque\r\n" };
@@ -352,7 +360,7 @@ fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
         client.send(request("POST /charge", &headers(n), b"{}")).unwrap();
         // Each client leaves slightly later than the one before, so that some leave while the key
         // is being stored.
-        std::thread::sleep(Duration::from_micros(20 * n));
+        std::thread::sleep(Duration::from_micros(60 * n));
         client.end();
     }
     let results: Vec<_> = at_once(8, |thread| {

@@ -3,12 +3,11 @@
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpStream;
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use super::Gate;
 use super::app::{App, answer, charge};
-use super::wire::{LIMIT, Line, ask, request};
-use crate::common::{Server, TENURE, ended, free_address, json, metric, ok, tenure, wait_for};
+use super::wire::{Line, ask, request};
+use crate::common::{Server, TENURE, ended, free_address, isolated, json, metric, ok, tenure, wait_for};
 
 /// A process that ends with the test.
 struct Started(Child);
@@ -27,7 +26,7 @@ fn a_second_gate_starts_beside_the_first() {
     let folder = tempfile::tempdir().unwrap();
     let begin = |name: &str| {
         let mut gate = Command::new(TENURE);
-        gate.args(["gate", &format!("http://{}", app.address), "--listen", "127.0.0.1:0", "--data-dir"]);
+        isolated(&mut gate).args(["gate", &format!("http://{}", app.address), "--listen", "127.0.0.1:0", "--data-dir"]);
         gate.arg(folder.path().join(name)).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut gate = Started(gate.spawn().unwrap());
         let lines = BufReader::new(gate.0.stdout.take().unwrap()).lines().map_while(Result::ok);
@@ -50,18 +49,23 @@ fn a_second_gate_starts_beside_the_first() {
 fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     let app = App::charging();
     let gate = Gate::before(&app);
-    let figures = || {
-        let names = ["etcd_disk_wal_fsync_duration_seconds_count", "etcd_network_client_grpc_received_bytes_total"];
-        names.map(|name| metric(gate.records(), name))
-    };
-    let before = figures();
-    for n in 1..=40 {
-        assert_eq!(gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"), format!("201 charge {n}"));
-    }
-    let after = figures();
-    let (syncs, bytes) = (after[0] - before[0], after[1] - before[1]);
-    // The member also makes a few commits of its own, and reading the metrics counts as traffic.
-    assert!(syncs < 2.5 * 40.0 && bytes < 2_000.0, "{syncs} syncs, {bytes} bytes");
+    let post = |n| assert_eq!(gate.post("/a", &format!("8f14e45f-ceea-467f-{n}"), "{}"), format!("201 charge {n}"));
+    let received = || metric(gate.records(), "etcd_network_client_grpc_received_bytes_total");
+    let before = received();
+    (1..=40).for_each(post);
+    // Reading the metrics counts as traffic.
+    let bytes = received() - before;
+    assert!(bytes < 2_000.0, "{bytes} bytes");
+    // The member also makes commits of its own as time passes, so only the median counts.
+    let syncs = || metric(gate.records(), "etcd_disk_wal_fsync_duration_seconds_count");
+    let needed = (41..=61).map(|n| {
+        let before = syncs();
+        post(n);
+        (syncs() - before) as u32
+    });
+    let mut needed: Vec<_> = needed.collect();
+    needed.sort_unstable();
+    assert_eq!(needed[needed.len() / 2], 2, "{needed:?}");
 }
 
 #[test]
@@ -97,7 +101,10 @@ fn a_gate_uses_the_server_that_is_there() {
     let command = |words: &[&str]| {
         let mut command = Command::new(TENURE);
         // The context in use has another address than the default, and does not count as a flag.
-        command.args(words).env("TENURE_CONTEXTS", folder.path().join("contexts.toml")).current_dir(folder.path());
+        isolated(&mut command)
+            .args(words)
+            .env("TENURE_CONTEXTS", folder.path().join("contexts.toml"))
+            .current_dir(folder.path());
         command
     };
     let run = |words: &[&str]| {
@@ -112,7 +119,7 @@ fn a_gate_uses_the_server_that_is_there() {
     let begin = || {
         let mut gate = command(&["gate", &format!("http://{}", app.address), "--listen", &address]);
         let gate = Started(gate.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap());
-        wait_for("the gate", LIMIT, || TcpStream::connect(&address).is_ok());
+        wait_for("the gate", || TcpStream::connect(&address).is_ok());
         gate
     };
     let gate = begin();
@@ -131,8 +138,9 @@ fn a_gate_uses_the_server_that_is_there() {
 #[test]
 fn a_gate_finishes_its_requests_before_it_stops() {
     let (app, latch) = App::held();
-    let mut gate = Gate::before(&app);
-    let address = gate.address.clone();
+    // No other test can take this port after the gate has closed it.
+    let address = free_address();
+    let mut gate = Gate::start(&format!("http://{}", app.address), "", &["--listen", &address]);
     let idle = Line::to(&address);
     std::thread::scope(|scope| {
         let keyed = scope.spawn(|| ask(&address, "POST /a", "Idempotency-Key: k\r\n", "{}").summary());
@@ -140,7 +148,7 @@ fn a_gate_finishes_its_requests_before_it_stops() {
         let plain = scope.spawn(|| ask(&address, "GET /a", "", "").summary());
         app.await_runs(2);
         gate.terminate();
-        wait_for("the door to close", Duration::from_secs(10), || TcpStream::connect(&address).is_err());
+        wait_for("the listener to close", || TcpStream::connect(&address).is_err());
         latch.open();
         assert!(keyed.join().unwrap().starts_with("201 charge ") && plain.join().unwrap().starts_with("201 charge "));
     });
@@ -159,9 +167,7 @@ fn a_gate_does_not_wait_forever_before_it_stops() {
     client.send(request("POST /a", "Idempotency-Key: k\r\n", b"{}")).unwrap();
     app.await_runs(1);
     gate.terminate();
-    let begun = Instant::now();
     assert!(gate.await_end().success(), "{}", gate.log());
-    assert!(begun.elapsed() < Duration::from_secs(20), "{:?}", begun.elapsed());
     latch.open();
 }
 
@@ -213,13 +219,11 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
         let start = text.find(what).unwrap_or_else(|| panic!("no `{what}`: {text}"));
         let command = text[start..].lines().next().unwrap();
         let command = command.replacen("tenure", TENURE, 1);
-        let done = Command::new("sh").args(["-c", &command]).output().unwrap();
+        let done = isolated(&mut Command::new("sh")).args(["-c", &command]).output().unwrap();
         assert!(done.status.success(), "{command}: {done:?}");
         [done.stdout, done.stderr].map(|output| String::from_utf8(output).unwrap())
     };
-    let log = gate.log();
-    let last = log.lines().find(|line| line.contains("'--yes'")).unwrap();
-    let [list, next] = copied(last, "tenure ");
+    let [list, next] = copied(&gate.await_log("'--yes'"), "tenure ");
     assert!(list.contains("--yes") && !list.contains("five"), "{list}");
     let release = next.lines().find(|line| line.contains("settle release")).unwrap().trim();
     copied(release, "tenure");

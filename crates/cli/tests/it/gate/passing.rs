@@ -6,11 +6,10 @@ use std::net::{Shutdown, TcpListener, TcpStream};
 use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use super::app::{App, Latch, answer, charge};
 use super::bad_http::frame;
-use super::wire::{LIMIT, Line, ask, request};
+use super::wire::{Line, ask, ask_http2, request};
 use super::{Gate, at_once};
 use crate::common::{Server, TENURE, free_address, ok, tenure, wait_for};
 
@@ -50,26 +49,26 @@ fn a_length_arrives_as_it_was_sent() {
 /// The application refuses an upload of 100 MB after the head, while the client is still sending.
 #[test]
 fn an_early_refusal_reaches_a_client_that_is_still_sending() {
+    let app = App::by_hand(|line| {
+        let is_patient = line.head()?.is_some_and(|request| request.operation() == "POST /patient");
+        line.send("HTTP/1.1 401 No\r\nContent-Length: 7\r\nConnection: close\r\n\r\nlog in!")?;
+        if is_patient {
+            line.stream().shutdown(Shutdown::Write)?;
+            std::io::copy(&mut line.stream(), &mut std::io::sink())?;
+        }
+        Ok(())
+    });
+    let gate = Gate::before(&app);
     // If the connection is closed at once, the answer is lost only sometimes, so this is repeated.
-    for is_patient in [true, false, false, false, false, false] {
-        let app = App::by_hand(move |line| {
-            line.head()?;
-            line.send("HTTP/1.1 401 No\r\nContent-Length: 7\r\nConnection: close\r\n\r\nlog in!")?;
-            if is_patient {
-                line.stream().shutdown(Shutdown::Write)?;
-                std::io::copy(&mut line.stream(), &mut std::io::sink())?;
-            }
-            Ok(())
-        });
-        let gate = Gate::before(&app);
+    for path in ["/patient", "/a", "/b", "/c", "/d", "/e"] {
         let mut client = Line::to(&gate.address);
         let size = 100 << 20;
-        client.send(format!("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n")).unwrap();
+        client.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n")).unwrap();
         // Many clients read nothing until they have sent everything.
         let part = vec![b'x'; 1 << 20];
         let _ = (0..100).try_for_each(|_| client.send(&part));
         let refused = client.answer("POST").expect("no reset").expect("an answer");
-        assert_eq!(refused.summary(), "401 log in!", "patient: {is_patient}");
+        assert_eq!(refused.summary(), "401 log in!", "{path}");
     }
 }
 
@@ -93,12 +92,8 @@ fn the_application_sees_the_host_that_the_client_used() {
 
 /// The application's container restarts with the same name and another address.
 #[test]
+#[ignore = "needs user namespaces"]
 fn a_name_is_looked_up_again() {
-    // A private hosts file needs a mount namespace.
-    if !Command::new("unshare").args(["-m", "true"]).output().is_ok_and(|output| output.status.success()) {
-        eprintln!("skipped: this user may not make a mount namespace");
-        return;
-    }
     let folder = tempfile::tempdir().unwrap();
     let hosts = folder.path().join("hosts");
     let point_to = |addresses: &[&str]| {
@@ -107,9 +102,12 @@ fn a_name_is_looked_up_again() {
     };
     point_to(&["127.0.0.2"]);
     let port = free_address().rsplit(':').next().unwrap().to_owned();
-    let app = App::start_at(&format!("127.0.0.2:{port}"), |_, line| answer(line, 200, "", "old"));
+    // An idle connection would race with the end of this application.
+    let app = App::start_at(&format!("127.0.0.2:{port}"), |_, line| answer(line, 200, "Connection: close\r\n", "old"));
+    // A private hosts file needs a mount namespace.
     let mut program = Command::new("unshare");
-    program.args(["-m", "sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(&hosts).arg(TENURE);
+    program.args(["--user", "--map-root-user", "--mount"]);
+    program.args(["sh", "-c", "mount --bind \"$0\" /etc/hosts && exec \"$@\""]).arg(&hosts).arg(TENURE);
     let gate = Gate::start_by(program, &format!("http://app.test:{port}"), "", &[]);
     assert_eq!(gate.ask("GET /", "", "").summary(), "200 old");
     drop(app);
@@ -123,9 +121,9 @@ fn a_name_is_looked_up_again() {
     assert_eq!(gate.post("/", "l", "{}"), "200 new");
     // The first address does not answer at all, like a machine that is switched off.
     let silent = TcpListener::bind(format!("127.0.0.1:{port}")).unwrap();
-    let address = silent.local_addr().unwrap();
-    let waiting = || TcpStream::connect_timeout(&address, Duration::from_millis(300)).ok();
-    let _full: Vec<TcpStream> = std::iter::from_fn(waiting).collect();
+    // With a backlog of 0, one connection fills the queue, and Linux ignores all later ones.
+    rustix::net::listen(&silent, 0).unwrap();
+    let _first = TcpStream::connect(silent.local_addr().unwrap()).unwrap();
     point_to(&["127.0.0.1", "127.0.0.3"]);
     assert_eq!(gate.post("/", "m", "{}"), "200 new");
 }
@@ -263,6 +261,7 @@ fn header_names_keep_their_letters() {
 #[test]
 fn large_bodies_wait_on_the_disk() {
     const SIZE: usize = 4 << 20;
+    const REST: usize = 10_000;
     let served = Arc::new(AtomicUsize::new(0));
     let app = App::start({
         let served = served.clone();
@@ -278,8 +277,8 @@ fn large_bodies_wait_on_the_disk() {
     let gate = Gate::before(&app);
     assert_eq!(gate.ask("POST /upload", "Idempotency-Key: k\r\n", "").summary(), "200 0");
     let before = gate.peak_memory();
-    let part = vec![b'x'; SIZE - 1];
-    let uploads = at_once(12, |n| {
+    let part = vec![b'x'; SIZE - REST];
+    let mut uploads = at_once(12, |n| {
         let mut client = Line::to(&gate.address);
         let head =
             format!("POST /upload HTTP/1.1\r\nHost: a\r\nIdempotency-Key: upload-{n}\r\nContent-Length: {SIZE}\r\n");
@@ -295,11 +294,17 @@ fn large_bodies_wait_on_the_disk() {
             client
         })
         .collect();
-    wait_for("the application to be free", LIMIT, || served.load(Ordering::SeqCst) == readers.len());
+    let mut rest = REST;
+    wait_for("the application to be free", || {
+        // The gate gives up on an upload that pauses for 30 s.
+        uploads.iter_mut().for_each(|client| client.send("x").unwrap());
+        rest -= 1;
+        served.load(Ordering::SeqCst) == readers.len()
+    });
     let grown = gate.peak_memory() - before;
     assert!(grown < 48 << 20, "{} MiB for {} MiB of bodies", grown >> 20, (24 * SIZE) >> 20);
+    uploads.iter_mut().for_each(|client| client.send("x".repeat(rest)).unwrap());
     for mut client in uploads {
-        client.send("x").unwrap();
         assert_eq!(client.answer("POST").unwrap().unwrap().summary(), format!("200 {SIZE}"));
     }
     for mut client in readers {
@@ -318,12 +323,9 @@ fn grpc_passes() {
     assert_eq!(tenure(&gate.address, &["get", "nothing"]).code, 19, "trailers arrive");
     // With a key a call runs once, and a retry gets the same result.
     let status = |key: &str| {
-        let curl = "printf '\\0\\0\\0\\0\\0' | curl -sS --http2-prior-knowledge -D - -o /dev/null --data-binary @- \
-            -H 'Content-Type: application/grpc' -H 'TE: trailers'";
-        let curl =
-            format!("{curl} -H 'Idempotency-Key: {key}' http://{}/etcdserverpb.Maintenance/Status", gate.address);
-        let output = Command::new("sh").args(["-c", &curl]).output().unwrap();
-        String::from_utf8_lossy(&output.stdout).into_owned()
+        let headers = [("content-type", "application/grpc"), ("te", "trailers"), ("idempotency-key", key)];
+        let response = ask_http2(&gate.address, "POST /etcdserverpb.Maintenance/Status", &headers, &[0; 5]);
+        response.head + &response.trailers
     };
     for is_again in [false, true] {
         let output = status("8f14e45f-ceea-467f");
@@ -388,33 +390,48 @@ fn bodies_without_a_key_are_not_held_back() {
     while client.line().unwrap() != "0\r\n" {}
 }
 
+/// A time limit that a healthy exchange meets even on a busy machine.
+const SHORT_TIMEOUT: &str = "timeout = '5s'\n";
+
 /// An event stream may be silent for minutes, and a slow upload may take hours.
 #[test]
 fn a_time_limit_ends_nothing_that_is_under_way() {
-    let pause = |ms| std::thread::sleep(Duration::from_millis(ms));
-    let app = App::start(move |request, line| {
-        if !request.body.is_empty() {
-            return answer(line, 200, "", request.text());
+    const SIZE: usize = 30_000;
+    let latch = Latch::default();
+    let app = App::start({
+        let latch = latch.clone();
+        move |request, line| match request.operation() {
+            "POST /upload" => answer(line, 200, "", request.text()),
+            "GET /silent" => Ok(()),
+            _ => {
+                line.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\none ")?;
+                latch.wait();
+                line.send("two ")
+            }
         }
-        line.send("HTTP/1.1 200 OK\r\nContent-Length: 8\r\n\r\none ")?;
-        pause(2_200);
-        line.send("two ")
     });
-    let gate = Gate::with(&app, "timeout = '2s'\n");
+    let gate = Gate::with(&app, SHORT_TIMEOUT);
+    let mut upload = Line::to(&gate.address);
+    upload.send(format!("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: {SIZE}\r\n\r\n")).unwrap();
     std::thread::scope(|scope| {
         let events = scope.spawn(|| gate.ask("GET /events", "", "").summary());
         let keyed = scope.spawn(|| gate.ask("POST /ask", "Idempotency-Key: k\r\n", "").summary());
-        let mut client = Line::to(&gate.address);
-        client.send("POST /upload HTTP/1.1\r\nHost: a\r\nContent-Length: 30000\r\n\r\n").unwrap();
-        for _ in 0..3 {
-            pause(800);
-            client.send([b'x'; 10_000]).unwrap();
-        }
-        assert_eq!(client.answer("POST").unwrap().unwrap().body.len(), 30_000);
-        assert_eq!(
-            (events.join().unwrap(), keyed.join().unwrap()),
-            ("200 one two ".to_owned(), "200 one two ".to_owned())
-        );
+        // When a later request has timed out, the limit has passed for the other three too.
+        let canary = scope.spawn(|| {
+            app.await_runs(2);
+            gate.ask("GET /silent", "", "").status()
+        });
+        let mut sent = 0;
+        wait_for("the time limit to pass", || {
+            upload.send("x").unwrap();
+            sent += 1;
+            canary.is_finished()
+        });
+        latch.open();
+        assert_eq!(canary.join().unwrap(), 504);
+        upload.send("x".repeat(SIZE - sent)).unwrap();
+        assert_eq!(upload.answer("POST").unwrap().unwrap().body.len(), SIZE);
+        assert_eq!([events.join().unwrap(), keyed.join().unwrap()], ["200 one two "; 2]);
     });
 }
 
@@ -433,12 +450,8 @@ fn trailers_pass() {
     client.send(format!("POST / HTTP/1.1\r\nHost: a\r\nTE: trailers\r\n{chunked}")).unwrap();
     let got = client.answer("POST").unwrap().unwrap();
     assert_eq!((got.text(), got.trailers.trim().to_lowercase()), ("body".to_owned(), "x-sum: <x-check: 7>".to_owned()));
-    let output = Command::new("curl")
-        .args(["-sS", "--http2-prior-knowledge", "-H", "TE: trailers", "-D", "-", &format!("http://{}/", gate.address)])
-        .output()
-        .unwrap();
-    let output = String::from_utf8_lossy(&output.stdout).to_lowercase();
-    assert!(output.starts_with("http/2 200") && output.contains("x-sum: <>"), "{output}");
+    let got = ask_http2(&gate.address, "GET /", &[("te", "trailers")], b"");
+    assert_eq!((got.summary(), got.trailers.trim()), ("200 body".to_owned(), "x-sum: <>"));
 }
 
 /// WebSocket, and every other protocol that begins with an upgrade.
@@ -446,6 +459,9 @@ fn trailers_pass() {
 fn an_upgraded_connection_carries_anything() {
     let app = App::by_hand(|line| {
         let request = line.head()?.unwrap();
+        if request.operation() == "GET /silent" {
+            return line.head().map(drop);
+        }
         assert_eq!(request.header("upgrade"), "websocket");
         assert!(request.header("connection").to_lowercase().contains("upgrade"), "{request:?}");
         assert_eq!(request.header("sec-websocket-key"), "dGhlIHNhbXBsZSBub25jZQ==");
@@ -457,16 +473,16 @@ fn an_upgraded_connection_carries_anything() {
             line.send([byte.wrapping_add(1)])?;
         }
     });
-    let gate = Gate::with(&app, "timeout = '200ms'\n");
+    let gate = Gate::with(&app, SHORT_TIMEOUT);
     let mut client = Line::to(&gate.address);
     let upgrade = "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Key: dGhlIHNhbXBsZSBub25jZQ==\r\n";
     client.send(format!("GET /ws HTTP/1.1\r\nHost: a\r\n{upgrade}Sec-WebSocket-Version: 13\r\n\r\n")).unwrap();
     let switched = client.answer("GET").unwrap().unwrap();
     assert_eq!((switched.status(), &*switched.header("sec-websocket-accept")), (101, "x"), "{switched:?}");
     assert_eq!(client.exactly().unwrap(), *b"hi");
+    // The connection may be silent for longer than the time limit of an answer.
+    assert_eq!(gate.ask("GET /silent", "", "").status(), 504);
     for bytes in [[0, 1, 254], [255, 13, 10]] {
-        // The connection may be silent for longer than the time limit of an answer.
-        std::thread::sleep(Duration::from_millis(300));
         client.send(bytes).unwrap();
         assert_eq!(client.exactly().unwrap(), bytes.map(|byte: u8| byte.wrapping_add(1)));
     }

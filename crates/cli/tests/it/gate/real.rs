@@ -1,19 +1,18 @@
 //! Real programs behind the gate: a Django shop under gunicorn, and a reverse proxy in Go
 //! (`tests/gate/`).
 //!
-//! `GATE_TOOLS` names the folder with `bin/gunicorn` and the built `proxy`. `cargo xtask test`
-//! creates it. Without it these tests do nothing.
+//! `cargo xtask rust` installs them, and sets `GUNICORN` and `GATE_PROXY` to their paths.
 
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 use super::Gate;
 use super::app::{App, charge};
-use super::wire::{LIMIT, try_ask};
+use super::wire::try_ask;
 use crate::common::{free_address, wait_for};
 
-fn tools() -> Option<PathBuf> {
-    std::env::var_os("GATE_TOOLS").map(PathBuf::from)
+fn program_in(variable: &str) -> PathBuf {
+    std::env::var_os(variable).unwrap_or_else(|| panic!("{variable} is not set: use `cargo xtask rust`")).into()
 }
 
 /// A server that ends with the test.
@@ -28,9 +27,10 @@ impl Program {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/gate");
         let mut command = Command::new(path);
         command.args(flags(&address)).current_dir(folder).env("PYTHONDONTWRITEBYTECODE", "1");
-        let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
+        let process = process.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let program = Self { process, address };
-        wait_for("the program to listen", LIMIT, || try_ask(&program.address, "HEAD /", "", "").is_ok());
+        wait_for("the program to listen", || try_ask(&program.address, "HEAD /", "", "").is_ok());
         program
     }
 }
@@ -46,9 +46,9 @@ impl Drop for Program {
 
 /// Django's CSRF check compares the host, the scheme and the cookie with the form.
 #[test]
+#[ignore = "needs Python, curl"]
 fn a_django_shop_works_behind_the_gate() {
-    let Some(tools) = tools() else { return };
-    let shop = Program::start(&tools.join("bin/gunicorn"), |address| {
+    let shop = Program::start(&program_in("GUNICORN"), |address| {
         ["--bind", address, "--workers", "1", "shop:application"].map(str::to_owned).to_vec()
     });
     let gate = Gate::start(&format!("http://{}", shop.address), "", &[]);
@@ -78,7 +78,7 @@ fn a_django_shop_works_behind_the_gate() {
             .args(["-sS", "-H", "Host: shop.test", "-H", tls.trim(), "-H", &key.replace("467l", "467f"), "-F", file])
             .arg(format!("http://{}/upload", gate.address))
             .output()
-            .unwrap();
+            .expect("curl is needed");
         let output = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.contains("\"files\": {\"file\": "), "{output}");
     }
@@ -86,14 +86,15 @@ fn a_django_shop_works_behind_the_gate() {
 
 /// A Go proxy is between the gate and an application that dies after the charge.
 #[test]
+#[ignore = "needs Go"]
 fn a_go_proxy_does_not_repeat_a_charge() {
-    let Some(tools) = tools() else { return };
     let app = App::start(|request, line| match request.operation() {
         "GET /" => charge(request, line),
         _ => Err(std::io::Error::other("died after the charge")),
     });
-    let proxy =
-        Program::start(&tools.join("proxy"), |address| vec![address.to_owned(), format!("http://{}", app.address)]);
+    let proxy = Program::start(&program_in("GATE_PROXY"), |address| {
+        vec![address.to_owned(), format!("http://{}", app.address)]
+    });
     let gate =
         Gate::start(&format!("http://{}", proxy.address), "[[route]]\nmatch = 'POST /passed'\npass_key = true\n", &[]);
     let charges = |path: &str| {

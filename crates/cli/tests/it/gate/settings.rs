@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::app::{App, answer, charge};
 use super::{Gate, at_once};
-use crate::common::{TENURE, ended, free_address};
+use crate::common::{TENURE, ended};
 
 /// An application that answers with the status in the path.
 fn with_statuses() -> App {
@@ -262,7 +262,7 @@ fn a_wrong_setting_is_named() {
     ] {
         fs::write(&file, &settings).unwrap();
         let mut gate = Command::new(TENURE);
-        gate.args(["gate", "http://127.0.0.1:1", "--listen", &free_address(), "--config"]).arg(&file);
+        gate.args(["gate", "http://127.0.0.1:1", "--listen", "127.0.0.1:0", "--config"]).arg(&file);
         let (code, output) = ended(gate.arg("--data-dir").arg(folder.path().join("data")));
         assert!(code == 64 && output.contains(named), "{settings}{code} {output}");
     }

@@ -5,12 +5,11 @@
 
 use std::io::{BufRead as _, BufReader, Error, Read as _, Result, Write as _};
 use std::net::{Shutdown, TcpStream};
-use std::time::Duration;
 
+use bytes::Bytes;
 use serde_json::Value;
 
-/// Longer than the gate lets any request wait in these tests.
-pub(crate) const LIMIT: Duration = Duration::from_secs(30);
+use crate::common::LIMIT;
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Message {
@@ -222,4 +221,33 @@ pub(crate) fn try_ask(address: &str, operation: &str, headers: &str, body: impl 
     let _ = line.send(request(operation, headers, body.as_ref()));
     let method = operation.split(' ').next().unwrap_or_default();
     line.answer(method)?.ok_or_else(|| Error::other("no answer"))
+}
+
+/// Sends one request with HTTP/2. The response is written out as if it had come with HTTP/1.1.
+#[tokio::main(flavor = "current_thread")]
+pub(crate) async fn ask_http2(address: &str, operation: &str, headers: &[(&str, &str)], body: &[u8]) -> Message {
+    let lines = |fields: &http::HeaderMap| -> String {
+        fields.iter().map(|(name, value)| format!("{name}: {}\r\n", value.to_str().unwrap())).collect()
+    };
+    let exchange = async {
+        let stream = tokio::net::TcpStream::connect(address).await.unwrap();
+        let (mut client, connection) = h2::client::handshake(stream).await?;
+        tokio::spawn(connection);
+        let (method, path) = operation.split_once(' ').unwrap();
+        let request = http::Request::builder().method(method).uri(format!("http://shop.test{path}"));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let (response, mut sending) = client.send_request(request.body(()).unwrap(), body.is_empty())?;
+        if !body.is_empty() {
+            sending.send_data(Bytes::copy_from_slice(body), true)?;
+        }
+        let (parts, mut receiving) = response.await?.into_parts();
+        let head = format!("HTTP/2 {}\r\n{}\r\n", parts.status, lines(&parts.headers));
+        let mut response = Message { head, whole: true, ..Message::default() };
+        while let Some(data) = receiving.data().await {
+            response.body.extend(data?);
+        }
+        response.trailers = lines(&receiving.trailers().await?.unwrap_or_default());
+        Ok::<_, h2::Error>(response)
+    };
+    tokio::time::timeout(LIMIT, exchange).await.expect("no response").unwrap()
 }
