@@ -57,7 +57,7 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	defer stop()
 	t.Setenv("TENURE_ENDPOINTS", address)
 	put := func(options Options) error {
-		options.Timeout = 30 * time.Second // a password costs the server some work
+		options.Timeout = member.Timeout
 		client, err := New(options)
 		if err == nil {
 			defer client.Close()
@@ -72,7 +72,7 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	t.Setenv("TENURE_TOKEN", "812") // of a lock, and no login
 	check(t, put(Options{}))
 
-	client, err := New(Options{User: "root", Password: "a secret", Timeout: 30 * time.Second})
+	client, err := New(Options{User: "root", Password: "a secret", Timeout: member.Timeout})
 	check(t, err)
 	add := Fields{"name": "root", "password": "a secret", "roles": []string{"root"}}
 	check(t, client.Change(t.Context(), "users:add", add, nil))
@@ -80,7 +80,7 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	wants(t, put(Options{}), ErrUnauthenticated)
 	wants(t, put(Options{User: "root", Password: "wrong"}), ErrUnauthenticated)
 	var login struct{ Token string }
-	check(t, client.once(t.Context(), 30*time.Second, client.calls, "access:login",
+	check(t, client.once(t.Context(), member.Timeout, client.calls, "access:login",
 		Fields{"user": "root", "password": "a secret"}, &login))
 	check(t, put(Options{Token: login.Token}))
 	t.Setenv("TENURE_USER", "root")
@@ -92,8 +92,8 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	check(t, put(Options{}))
 	t.Setenv("TENURE_PASSWORD", "wrong")
 	wants(t, put(Options{}), ErrUnauthenticated)
-	lock, err := client.Lock(t.Context(), "access", TTL(4*time.Second))
+	lock, err := client.Lock(t.Context(), "access", TTL(renewedTTL))
 	check(t, err)
-	time.Sleep(5 * time.Second) // renewals say who they are, too
+	awaitRenewal(t, lock) // renewals log in, too
 	check(t, lock.Release(t.Context()))
 }

@@ -46,7 +46,7 @@ func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter
 	}))
 	t.Cleanup(proxy.Close)
 	c.Client = connect(t, proxy.URL)
-	c.timeout, c.batcher = time.Minute, c.batchers[proxy.URL]
+	c.batcher = c.batchers[proxy.URL]
 	return c
 }
 
@@ -205,7 +205,6 @@ func TestALockWhoseGrantWasNotReceivedIsFreed(t *testing.T) {
 	t.Parallel()
 	way, name, other := startProxy(t), unique(), connect(t)
 	client := connect(t, way.Addr().String())
-	client.timeout, other.timeout = time.Minute, time.Minute
 	isHeld := func() bool { _, _, err := other.WhoLeads(t.Context(), name); return err == nil }
 	way.set(0, true)
 	ctx, cancel := context.WithCancel(t.Context())

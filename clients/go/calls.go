@@ -481,7 +481,7 @@ func (c *Client) insist(ctx context.Context, call string, body Fields) error {
 	select {
 	case err := <-answered:
 		return err
-	case <-time.After(partingTime):
+	case <-time.After(c.partingTime):
 		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
 	}
 }
@@ -495,7 +495,7 @@ func (c *Client) settling(ctx context.Context) (context.Context, context.CancelF
 // end with their TTL, so a program that is stopping need not wait for a server.
 func (c *Client) parting(ctx context.Context) (context.Context, context.CancelFunc) {
 	parting, cancel := c.settling(ctx)
-	forget := context.AfterFunc(ctx, func() { time.AfterFunc(partingTime, cancel) })
+	forget := context.AfterFunc(ctx, func() { time.AfterFunc(c.partingTime, cancel) })
 	return parting, func() {
 		forget()
 		cancel()

@@ -9,6 +9,7 @@ import (
 	"os"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 )
@@ -32,15 +33,18 @@ func TestAnUnansweredChangeIsUnknownAndAnUnsentOneIsNot(t *testing.T) {
 	p := startProxy(t)
 	client := connect(t, p.Addr().String())
 	p.set(0, true)
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
-	_, err := client.Put(ctx, "unknown", "1")
+	ctx, expire := expiring(t)
+	failed, direct := make(chan error), connect(t)
+	go func() { _, err := client.Put(ctx, "unknown", "1"); failed <- err }()
+	eventually(t, "it has arrived", func() bool { _, err := direct.Get(t.Context(), "unknown"); return err == nil })
+	expire()
+	err := <-failed
 	wants(t, err, ErrUnknown)
 	wants(t, err, context.DeadlineExceeded)
 	_, err = client.Get(ctx, "unknown")
 	wants(t, err, ErrUnavailable) // a read changes nothing
 
-	_, err = connect(t, "127.0.0.1:1").Put(t.Context(), "unsent", "1")
+	_, err = unreachable(t).Put(t.Context(), "unsent", "1")
 	wants(t, err, ErrUnavailable)
 	if errors.Is(err, ErrUnknown) || !strings.Contains(err.Error(), "refused") {
 		t.Fatal(err)
@@ -49,13 +53,17 @@ func TestAnUnansweredChangeIsUnknownAndAnUnsentOneIsNot(t *testing.T) {
 
 func TestTheAnswerOfSomebodyElseIsNone(t *testing.T) {
 	t.Parallel()
+	ctx, expire := expiring(t)
+	var requests atomic.Int32
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) {
+		// A retry shows that the client has not accepted the response.
+		if requests.Add(1) == 2 {
+			expire()
+		}
 		w.Header().Set("Content-Type", "application/json")
 		fmt.Fprint(w, `{"status": "maintenance"}`)
 	}))
 	defer proxy.Close()
-	ctx, cancel := context.WithTimeout(t.Context(), time.Second)
-	defer cancel()
 	_, err := connect(t, proxy.URL).Put(ctx, "maintenance", "1")
 	wants(t, err, ErrUnknown)
 }
@@ -64,12 +72,12 @@ func TestAnotherEndpointIsTried(t *testing.T) {
 	t.Parallel()
 	p := startProxy(t)
 	p.set(0, true)
-	client := connect(t, "127.0.0.1:1", p.Addr().String(), address)
+	client := connect(t, nowhere, p.Addr().String(), address)
 	_, err := client.Put(t.Context(), "endpoints", "1")
 	check(t, err)
-	lock, err := client.Lock(t.Context(), "endpoints", TTL(4*time.Second))
+	lock, err := client.Lock(t.Context(), "endpoints", TTL(renewedTTL))
 	check(t, err)
-	time.Sleep(5 * time.Second)
+	awaitRenewal(t, lock)
 	check(t, lock.Release(t.Context()))
 }
 

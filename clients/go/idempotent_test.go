@@ -12,6 +12,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"tenure/internal/member"
 )
 
 // shop is a service behind the middleware, which counts what reaches it.
@@ -158,23 +160,22 @@ func TestAnAnswerThatIsTooLargeIsToldOfAndNotMadeAgain(t *testing.T) {
 
 func TestACallerThatLeavesGetsTheAnswerLater(t *testing.T) {
 	t.Parallel()
-	running, left := make(chan bool), make(chan bool)
-	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
-		running <- true
-		<-left
-		time.Sleep(100 * time.Millisecond)
-		fmt.Fprint(w, "charged: ", r.Context().Err())
-	}, Wait(20*time.Second))
 	ctx, leave := context.WithCancel(t.Context())
+	requests := make(chan context.Context, 2) // as the middleware gets them
+	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
+		leave()
+		<-(<-requests).Done()
+		fmt.Fprint(w, "charged: ", r.Context().Err())
+	}, Wait(time.Minute))
+	pay := s.Config.Handler
+	s.Config.Handler = http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		requests <- r.Context()
+		pay.ServeHTTP(w, r)
+	})
 	ask, err := http.NewRequestWithContext(ctx, "POST", s.URL+"/left", nil)
 	check(t, err)
 	ask.Header.Set("X-User", "ann")
 	ask.Header.Set("Idempotency-Key", "left")
-	go func() {
-		<-running
-		leave()
-		left <- true
-	}()
 	if _, err = http.DefaultClient.Do(ask); err == nil {
 		t.Fatal("the caller has left")
 	}
@@ -185,8 +186,16 @@ func TestACallerThatLeavesGetsTheAnswerLater(t *testing.T) {
 
 func TestFiftyClicksAreOnePayment(t *testing.T) {
 	t.Parallel()
+	// The payment lasts until all other clicks have been refused.
+	refusals := make(chan bool, 50)
 	s := openShop(t, func(w http.ResponseWriter, _ *http.Request) {
-		time.Sleep(100 * time.Millisecond)
+		for range 49 {
+			select {
+			case <-refusals:
+			case <-time.After(member.Timeout):
+				return
+			}
+		}
 		io.WriteString(w, "paid")
 	})
 	var all sync.WaitGroup
@@ -194,7 +203,9 @@ func TestFiftyClicksAreOnePayment(t *testing.T) {
 		all.Add(1)
 		go func() {
 			defer all.Done()
-			if status, body, _ := s.ask(t, "/pay", "ann", "clicks", ""); status != 409 && body != "paid" {
+			if status, body, _ := s.ask(t, "/pay", "ann", "clicks", ""); status == 409 {
+				refusals <- true
+			} else if body != "paid" {
 				t.Error(status, body)
 			}
 		}()

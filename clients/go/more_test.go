@@ -44,9 +44,12 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	if rate := Follow(t.Context(), client, "outage/limits", limits{}, LastKnown(file)).Get().Rate; rate != 100 {
 		t.Fatal(rate)
 	}
-	var warnings bytes.Buffer
-	away, err := New(Options{Endpoints: []string{"127.0.0.1:1"}, Timeout: 200 * time.Millisecond,
-		Logger: slog.New(slog.NewTextHandler(&warnings, nil))})
+	// Unlike a buffer, a file can be written by the goroutines of earlier starts.
+	log, err := os.Create(file + ".log")
+	check(t, err)
+	defer log.Close()
+	away, err := New(Options{Endpoints: []string{nowhere}, Timeout: 200 * time.Millisecond,
+		Logger: slog.New(slog.NewTextHandler(log, nil))})
 	check(t, err)
 	start := func(key string) int {
 		ctx, cancel := context.WithCancel(t.Context())
@@ -63,9 +66,11 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	check(t, err)
 	for _, damaged := range [][]byte{nil, whole[:len(whole)/2], bytes.Replace(whole, []byte("100"), []byte("900"), 1)} {
 		check(t, os.WriteFile(file, damaged, 0o600))
-		warnings.Reset()
-		if rate := start("outage/limits"); rate != 7 || !strings.Contains(warnings.String(), "cannot be read") {
-			t.Fatalf("%q gives %d, with the warnings %s", damaged, rate, &warnings)
+		before, _ := os.ReadFile(log.Name())
+		rate := start("outage/limits")
+		after, _ := os.ReadFile(log.Name())
+		if warnings := string(after[len(before):]); rate != 7 || !strings.Contains(warnings, "cannot be read") {
+			t.Fatalf("%q gives %d, with the warnings %s", damaged, rate, warnings)
 		}
 	}
 }
@@ -82,7 +87,7 @@ func TestAnEffectHappensOnceWhoeverIsAskedForIt(t *testing.T) {
 				runs.Add(1)
 				time.Sleep(50 * time.Millisecond)
 				return "message 55", nil
-			}, Wait(30*time.Second))
+			}, Wait(time.Minute))
 			if err != nil || done.Result != "message 55" {
 				t.Error(done, err)
 			}
@@ -218,7 +223,7 @@ func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
 	check(t, client.CreatePool(ctx, "concert", 2))
-	hold, err := client.Reserve(ctx, "concert", 2)
+	hold, err := client.Reserve(ctx, "concert", 2, TTL(time.Hour))
 	check(t, err)
 	check(t, hold.Check())
 	_, err = client.Reserve(ctx, "concert", 1)
@@ -230,9 +235,9 @@ func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	check(t, hold.Release(ended))
-	hold, err = client.Reserve(ctx, "concert", 2, Wait(30*time.Second)) // the caller that has left does not wait any more
+	hold, err = client.Reserve(ctx, "concert", 2, TTL(time.Hour), Wait(time.Minute)) // the caller that has left does not wait any more
 	check(t, err)
-	hold.client = connect(t, "127.0.0.1:1") // no server gets the confirmation
+	hold.client = unreachable(t) // no server gets the confirmation
 	wants(t, hold.Confirm(ctx), ErrUnavailable)
 	hold.client = client
 	check(t, hold.Release(ctx)) // deferred

@@ -1,6 +1,7 @@
 package tenure
 
 import (
+	"context"
 	"errors"
 	"fmt"
 	"net"
@@ -15,6 +16,12 @@ import (
 // address is where the server of all tests listens.
 var address string
 
+// nowhere refuses connections.
+var nowhere = member.Reserve()
+
+// renewedTTL is for what must be renewed in a test, even on a busy machine.
+const renewedTTL = 9 * time.Second
+
 func TestMain(m *testing.M) {
 	at, stop, err := member.Start()
 	if err != nil {
@@ -27,15 +34,77 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
+// connect returns a client whose time limits only end a test that hangs.
 func connect(t *testing.T, endpoints ...string) *Client {
 	t.Helper()
 	if len(endpoints) == 0 {
 		endpoints = []string{address}
 	}
-	client, err := New(Options{Endpoints: endpoints})
+	client, err := New(Options{Endpoints: endpoints, Timeout: member.Timeout})
 	check(t, err)
+	client.partingTime = member.Timeout
 	t.Cleanup(client.Close)
 	return client
+}
+
+// unreachable returns a client without a server, which gives up after the default time.
+func unreachable(t *testing.T) *Client {
+	client, err := New(Options{Endpoints: []string{nowhere}})
+	check(t, err)
+	return client
+}
+
+// expiring returns a context whose deadline passes when expire is called.
+func expiring(t *testing.T) (ctx context.Context, expire func()) {
+	ctx, expire = context.WithCancel(t.Context())
+	return deadline{ctx}, expire
+}
+
+type deadline struct{ context.Context }
+
+// Value hides the inner context from derived ones, which would otherwise take its error.
+func (deadline) Value(any) any { return nil }
+
+func (d deadline) Err() error {
+	if d.Context.Err() != nil {
+		return context.DeadlineExceeded
+	}
+	return nil
+}
+
+// outlast returns when a session that begins now, and is not renewed, has expired.
+func outlast(t *testing.T, client *Client, ttl time.Duration) {
+	t.Helper()
+	var canary sessionCreated
+	check(t, client.Change(t.Context(), "sessions:create", Fields{"ttl_ms": ttl.Milliseconds()}, &canary))
+	eventually(t, "the TTL has passed", func() bool {
+		return errors.Is(client.Read(t.Context(), "sessions:get", Fields{"id": canary.ID}, nil), ErrNotFound)
+	})
+}
+
+// awaitRenewal returns when a renewal that is sent after this moment has succeeded.
+func awaitRenewal(t *testing.T, lock *Lock) {
+	t.Helper()
+	began := bootTime()
+	eventually(t, "it is renewed", func() bool {
+		check(t, lock.Check())
+		lock.session.mu.Lock()
+		defer lock.session.mu.Unlock()
+		return lock.session.lease.sent > began
+	})
+}
+
+func awaitWaiters(t *testing.T, client *Client, name string, count int) {
+	t.Helper()
+	eventually(t, fmt.Sprint(count, " wait for ", name), func() bool {
+		var reply struct {
+			Lock struct {
+				Count int `json:"waiter_count,string"`
+			}
+		}
+		check(t, client.Read(t.Context(), "locks:get", Fields{"name": name}, &reply))
+		return reply.Lock.Count == count
+	})
 }
 
 func check(t *testing.T, err error) {
@@ -55,12 +124,12 @@ func wants(t *testing.T, err, target error) {
 // eventually waits until a condition holds. A busy machine may need a while.
 func eventually(t *testing.T, what string, happened func() bool) {
 	t.Helper()
-	for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+	for end := time.Now().Add(member.Timeout); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		if happened() {
 			return
 		}
 	}
-	t.Fatalf("not in 30 s: %s", what)
+	t.Fatalf("not in %v: %s", member.Timeout, what)
 }
 
 // proxy forwards connections to the server, and can lose answers.

@@ -73,6 +73,7 @@ type Client struct {
 
 	changeIDs, waitIDs numbers
 	waitTry            time.Duration // how long one try of a call that waits may take
+	partingTime        time.Duration // the constant, except in tests
 }
 
 // New creates a client. It connects when it is first used.
@@ -94,6 +95,8 @@ func New(options Options) (*Client, error) {
 		changeIDs: numbers{max: openMax},
 		waitIDs:   numbers{max: waitsMax},
 		waitTry:   10 * time.Second,
+
+		partingTime: partingTime,
 	}
 	for _, text := range options.Endpoints {
 		if strings.TrimSpace(text) == "" {

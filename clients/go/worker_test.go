@@ -14,7 +14,11 @@ import (
 
 // started runs a worker until the test or stop ends it.
 func started(t *testing.T, w *Worker) (stop func()) {
-	ctx, cancel := context.WithCancel(context.Background())
+	return startedUnder(context.Background(), t, w)
+}
+
+func startedUnder(ctx context.Context, t *testing.T, w *Worker) (stop func()) {
+	ctx, cancel := context.WithCancel(ctx)
 	done := make(chan error, 1)
 	go func() { done <- w.Run(ctx) }()
 	stop = sync.OnceFunc(func() {
@@ -43,15 +47,21 @@ func job(t *testing.T, client *Client, id string) (state string, attempt int) {
 func TestAJobThatEndsAfterTheWorkerWasStoppedIsDone(t *testing.T) {
 	t.Parallel()
 	client, runs, running := connect(t), atomic.Int32{}, make(chan bool)
-	stop := started(t, client.Worker("stopped", func(ctx context.Context, job *Job) error {
+	ctx, cancel := context.WithCancel(t.Context())
+	finishing, finish := context.WithCancel(t.Context())
+	defer finish()
+	stop := startedUnder(ctx, t, client.Worker("stopped", func(ctx context.Context, job *Job) error {
 		runs.Add(1)
 		running <- true
-		time.Sleep(4 * time.Second) // longer than the job is kept without a heartbeat
-		return ctx.Err()            // it has not ended with the context of Run
-	}, Visibility(3*time.Second)))
+		<-finishing.Done()
+		return ctx.Err() // it has not ended with the context of Run
+	}, Visibility(renewedTTL), Grace(time.Hour)))
 	id, err := client.Enqueue(t.Context(), "stopped", []byte("a"))
 	check(t, err)
 	<-running
+	cancel()
+	outlast(t, client, renewedTTL) // longer than the job is kept without a heartbeat
+	finish()
 	stop()
 	if state, _ := job(t, client, id); state != "done" || runs.Load() != 1 {
 		t.Fatalf("the job is %s after %d runs", state, runs.Load())
@@ -83,21 +93,18 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 	client := connect(t)
 	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "leaving"}, nil))
 	for range 5 { // the job comes at another moment each time
-		stop := started(t, client.Worker("leaving", func(context.Context, *Job) error {
+		ctx, cancel := context.WithCancel(t.Context())
+		stop := startedUnder(ctx, t, client.Worker("leaving", func(context.Context, *Job) error {
 			return errors.New("a worker that was stopped has run a job")
-		}))
+		}, Visibility(time.Hour)))
 		eventually(t, "the worker waits", func() bool {
 			var reply struct{ Queue struct{ Receivers string } }
 			check(t, client.Read(t.Context(), "queues:get", Fields{"name": "leaving"}, &reply))
 			return reply.Queue.Receivers == "1"
 		})
-		enqueued := make(chan string)
-		go stop()
-		go func() {
-			id, _ := client.Enqueue(context.Background(), "leaving", []byte("a"))
-			enqueued <- id
-		}()
-		id := <-enqueued
+		cancel()
+		id, err := client.Enqueue(t.Context(), "leaving", []byte("a"))
+		check(t, err)
 		stop()
 		got := make(chan int, 1)
 		next := started(t, client.Worker("leaving", func(_ context.Context, job *Job) error {
@@ -109,7 +116,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 			if attempt != 1 {
 				t.Fatalf("the worker that has left has cost %d attempts", attempt-1)
 			}
-		case <-time.After(time.Second):
+		case <-time.After(time.Minute):
 			t.Fatal("the next worker did not get the job")
 		}
 		next()
@@ -122,6 +129,9 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
+	// A failed job must stay in its backoff until the test has seen it there.
+	settings := Fields{"backoff_first_ms": 3_600_000, "backoff_max_ms": 3_600_000, "jitter": false}
+	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "verdicts", "settings": settings}, nil))
 	var seen sync.Map
 	started(t, client.Worker("verdicts", func(_ context.Context, job *Job) error {
 		if _, again := seen.LoadOrStore(string(job.Payload), true); again {
@@ -139,7 +149,7 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		case "past":
 			return RetryIn(time.Until(time.Now().Add(-time.Hour)), errors.New("at noon"))
 		case "no reason":
-			return RetryIn(time.Minute, nil)
+			return RetryIn(time.Hour, nil)
 		case "never, no reason":
 			return Reject(nil)
 		case "long":
@@ -174,7 +184,7 @@ func TestACancelledJobEndsTheContextOfItsHandler(t *testing.T) {
 		<-ctx.Done()
 		ended <- context.Cause(ctx)
 		return ctx.Err()
-	}, Visibility(time.Second)))
+	}, Visibility(renewedTTL)))
 	id, err := client.Enqueue(t.Context(), "cancelled", []byte("a"))
 	check(t, err)
 	<-running

@@ -10,6 +10,8 @@ import (
 	"strings"
 	"syscall"
 	"testing"
+
+	"tenure/internal/member"
 )
 
 // startPostgres starts a database with the guards of Tenure, and returns a function that runs SQL
@@ -18,7 +20,7 @@ func startPostgres(t *testing.T) (query func(string) string) {
 	t.Helper()
 	installed, _ := filepath.Glob("/usr/lib/postgresql/*/bin")
 	if len(installed) == 0 {
-		t.Skip("PostgreSQL is not installed")
+		t.Fatal("this test needs PostgreSQL: install it, or use `go test -skip Postgres`")
 	}
 	programs := installed[len(installed)-1]
 	folder, err := os.MkdirTemp("", "tenure-postgres-")
@@ -42,10 +44,7 @@ func startPostgres(t *testing.T) (query func(string) string) {
 	if err != nil {
 		t.Fatalf("%v: %s", err, text)
 	}
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
-	_, port, _ := net.SplitHostPort(listener.Addr().String())
-	listener.Close()
+	_, port, _ := net.SplitHostPort(member.Reserve())
 	server := start("postgres", "-D", "data", "-p", port, "-k", "", "-h", "127.0.0.1", "-F")
 	check(t, server.Start())
 	t.Cleanup(func() {
@@ -86,14 +85,16 @@ func TestCronOncePostgres(t *testing.T) {
 	sales := filepath.Join(folder, "sales.log")
 	check(t, os.WriteFile(sales, []byte("a book\n"), 0o644))
 
-	first := start(t, folder, "cron-once-postgres", "monday")
+	first := startHeld(t, folder, "cron-once-postgres", "monday")
 	begun(t, folder, "counts.log")
 	check(t, first.Process.Signal(syscall.SIGSTOP))
 	check(t, os.WriteFile(sales, []byte("a book\na pen\n"), 0o644))
-	second := start(t, folder, "cron-once-postgres", "monday")
+	second := startHeld(t, folder, "cron-once-postgres", "monday")
 	eventually(t, "the second one counts", func() bool { return len(lines(folder, "counts.log")) == 2 })
 	check(t, first.Process.Signal(syscall.SIGCONT)) // it wakes up before the second one has written
+	first.release()
 	first.end(t)
+	second.release()
 	second.end(t)
 	if got := query("select * from report"); got != "monday|2" || !strings.Contains(first.says(), "is stale") {
 		t.Fatalf("%s after %s", got, first.says())

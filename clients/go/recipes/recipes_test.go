@@ -7,11 +7,11 @@ import (
 	"context"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
 	"path/filepath"
+	"regexp"
 	"strings"
 	"sync"
 	"syscall"
@@ -51,7 +51,8 @@ func prepared(m *testing.M) (int, error) {
 	}
 	defer stop()
 	os.Setenv("TENURE_ENDPOINTS", address)
-	if client, err = tenure.New(tenure.Options{}); err != nil {
+	os.Setenv("WORLD_AWAITS_INPUT", "1")
+	if client, err = tenure.New(tenure.Options{Timeout: member.Timeout}); err != nil {
 		return 0, err
 	}
 	return m.Run(), nil
@@ -63,6 +64,7 @@ type program struct {
 	mu    sync.Mutex
 	text  bytes.Buffer
 	ended chan error
+	input io.Closer
 }
 
 func (p *program) Write(text []byte) (int, error) {
@@ -79,8 +81,21 @@ func (p *program) says() string {
 
 func start(t *testing.T, folder, recipe string, args ...string) *program {
 	t.Helper()
+	p := startHeld(t, folder, recipe, args...)
+	p.release()
+	return p
+}
+
+func (p *program) release() { p.input.Close() }
+
+// startHeld starts a recipe that stays in its first call of package world until release.
+func startHeld(t *testing.T, folder, recipe string, args ...string) *program {
+	t.Helper()
 	p := &program{Cmd: exec.Command(filepath.Join(binaries, recipe), args...), ended: make(chan error, 1)}
 	p.Dir, p.Stdout, p.Stderr = folder, p, p
+	var err error
+	p.input, err = p.StdinPipe()
+	check(t, err)
 	check(t, p.Start())
 	go func() { p.ended <- p.Wait() }()
 	t.Cleanup(func() {
@@ -96,7 +111,7 @@ func (p *program) end(t *testing.T) {
 	t.Helper()
 	select {
 	case <-p.ended:
-	case <-time.After(40 * time.Second):
+	case <-time.After(member.Timeout):
 		t.Fatalf("%v does not end", p.Args)
 	}
 }
@@ -116,12 +131,12 @@ func check(t *testing.T, err error) {
 
 func eventually(t *testing.T, what string, happened func() bool) {
 	t.Helper()
-	for end := time.Now().Add(40 * time.Second); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
+	for end := time.Now().Add(member.Timeout); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
 		if happened() {
 			return
 		}
 	}
-	t.Fatalf("not in 40 s: %s", what)
+	t.Fatalf("not in %v: %s", member.Timeout, what)
 }
 
 // lines are those of a file in a folder.
@@ -138,7 +153,7 @@ func begun(t *testing.T, folder, file string) {
 func TestChargeOnce(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
-	first := start(t, folder, "charge-once", "43")
+	first := startHeld(t, folder, "charge-once", "43")
 	begun(t, folder, "charges.log")
 	first.kill(t)
 	for range 2 {
@@ -153,10 +168,7 @@ func TestChargeOnce(t *testing.T) {
 func TestChargeOnceHTTP(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
-	port, err := net.Listen("tcp", "127.0.0.1:0")
-	check(t, err)
-	address := port.Addr().String()
-	port.Close()
+	address := member.Reserve()
 	pay := func() string {
 		ask, err := http.NewRequest("POST", "http://"+address+"/orders/43", nil)
 		check(t, err)
@@ -170,7 +182,7 @@ func TestChargeOnceHTTP(t *testing.T) {
 		text, _ := io.ReadAll(answer.Body)
 		return string(text)
 	}
-	first := start(t, folder, "charge-once-http", address)
+	first := startHeld(t, folder, "charge-once-http", address)
 	go func() {
 		for pay() == "" && len(lines(folder, "charges.log")) == 0 {
 			time.Sleep(20 * time.Millisecond)
@@ -188,7 +200,7 @@ func TestChargeOnceHTTP(t *testing.T) {
 func TestCronOnce(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
-	first := start(t, folder, "cron-once", "monday")
+	first := startHeld(t, folder, "cron-once", "monday")
 	begun(t, folder, "reports.log")
 	first.kill(t)
 	second, third := start(t, folder, "cron-once", "monday"), start(t, folder, "cron-once", "monday")
@@ -202,7 +214,7 @@ func TestCronOnce(t *testing.T) {
 func TestWorkerPool(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
-	first := start(t, folder, "worker-pool")
+	first := startHeld(t, folder, "worker-pool")
 	id, err := client.Enqueue(t.Context(), "mails", []byte("ada@example.org"))
 	check(t, err)
 	begun(t, folder, "mails.log")
@@ -224,7 +236,7 @@ func TestWorkerPool(t *testing.T) {
 func TestWelcomeOnce(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
-	first := start(t, folder, "welcome-once")
+	first := startHeld(t, folder, "welcome-once")
 	_, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
 	check(t, err)
 	begun(t, folder, "edits.log")
@@ -251,7 +263,7 @@ func TestLiveSettings(t *testing.T) {
 	app.kill(t)
 
 	away := &program{Cmd: exec.Command(filepath.Join(binaries, "live-settings")), ended: make(chan error, 1)}
-	away.Dir, away.Stdout, away.Env = folder, away, append(os.Environ(), "TENURE_ENDPOINTS=127.0.0.1:1")
+	away.Dir, away.Stdout, away.Env = folder, away, append(os.Environ(), "TENURE_ENDPOINTS="+member.Reserve())
 	check(t, away.Start())
 	defer away.Process.Kill()
 	eventually(t, "it starts without a server", func() bool { return away.says() == "the rate is 200\n" })
@@ -290,7 +302,8 @@ func TestLeadSafely(t *testing.T) {
 	eventually(t, "bob leads", address("bob:5432"))
 	check(t, ann.Process.Signal(syscall.SIGCONT))
 	ann.end(t)
-	if !address("bob:5432")() || !strings.Contains(ann.says(), "lost") {
+	// If she was frozen in the middle of a call, that call is fenced, or its time is over.
+	if !address("bob:5432")() || !regexp.MustCompile("lost|FENCED|deadline exceeded").MatchString(ann.says()) {
 		t.Fatal(ann.says())
 	}
 }
@@ -299,7 +312,7 @@ func TestLastSeat(t *testing.T) {
 	t.Parallel()
 	folder := t.TempDir()
 	check(t, client.CreatePool(t.Context(), "concert", 1))
-	first := start(t, folder, "last-seat", "ann")
+	first := startHeld(t, folder, "last-seat", "ann")
 	begun(t, folder, "payments.log")
 	first.kill(t) // her seat goes back
 	eventually(t, "the seat is free", func() bool {
@@ -325,12 +338,11 @@ func TestWikiPage(t *testing.T) {
 	folder := t.TempDir()
 	_, err := client.Put(t.Context(), "wiki/home", "Welcome.")
 	check(t, err)
-	ann := start(t, folder, "wiki-page", "Ann")
+	ann := startHeld(t, folder, "wiki-page", "Ann")
 	begun(t, folder, "edits.log")
-	check(t, ann.Process.Signal(syscall.SIGSTOP))
 	bob := start(t, folder, "wiki-page", "Bob")
 	bob.end(t)
-	check(t, ann.Process.Signal(syscall.SIGCONT))
+	ann.release()
 	ann.end(t)
 	page, err := client.Get(t.Context(), "wiki/home")
 	check(t, err)

@@ -6,38 +6,48 @@ import itertools
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import time
 from pathlib import Path
-from typing import Any, Callable, Dict, Iterator, List
+from typing import Dict, Iterator, List
 
 import pytest
 import tenure
+from patience import LIMITS, SOON, until
 
 HERE = Path(__file__).parent
-# How long tests wait for something. This is long, because many programs may share the processor.
-SOON = 30.0
 
 numbers = itertools.count()
 
 
-def until(condition: Callable[[], Any], what: str = "it", within: float = SOON) -> Any:
-    """Waits until a condition is true, and returns its value."""
-    end = time.monotonic() + within
-    while True:
-        found = condition()
-        if found:
-            return found
-        assert time.monotonic() < end, f"{what} did not happen within {within} s"
-        time.sleep(0.02)
+@pytest.fixture(autouse=True)
+def limits() -> Iterator[pytest.MonkeyPatch]:
+    """Makes the client patient, and ends a test that hangs."""
+    signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
+    signal.alarm(int(3 * SOON))
+    with pytest.MonkeyPatch.context() as patch:
+        for namespace, name, value in LIMITS:
+            patch.setitem(namespace, name, value)
+        yield patch
+    signal.alarm(0)
+
+
+@pytest.fixture
+def reserved() -> Iterator[str]:
+    """An address that refuses connections, and that no other process gets. A member can use it."""
+    with socket.socket() as holder:
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("127.0.0.1", 0))
+        yield f"127.0.0.1:{holder.getsockname()[1]}"
 
 
 class Server:
-    """A member that can be stopped, and started again at the same address."""
+    """A member. At a reserved address, it can be stopped and started again."""
 
-    def __init__(self, folder: Path, *flags: str) -> None:
-        self.folder, self.address, self.flags = folder, "127.0.0.1:0", flags
+    def __init__(self, folder: Path, *flags: str, address: str = "127.0.0.1:0") -> None:
+        self.folder, self.address, self.flags = folder, address, flags
         self.start()
 
     def start(self) -> None:
@@ -49,7 +59,10 @@ class Server:
                 stdout=out,
                 stderr=out,
             )
-        found = until(lambda: re.search(r"serving on (\S+) ", log.read_text()), "the server")
+        serving = re.compile(r"serving on (\S+) ")
+        until(lambda: serving.search(log.read_text()) or self.process.poll() is not None)
+        found = serving.search(log.read_text())
+        assert found, log.read_text()
         self.address = found[1]
 
     def stop(self) -> None:
@@ -66,17 +79,16 @@ def server(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Server]:
 
 
 @pytest.fixture
-def own_server(tmp_path: Path) -> Iterator[Server]:
+def own_server(tmp_path: Path, reserved: str) -> Iterator[Server]:
     """A member that the test may stop."""
-    server = Server(tmp_path)
+    server = Server(tmp_path, address=reserved)
     yield server
     server.stop()
 
 
 @pytest.fixture
 def client(server: Server) -> Iterator[tenure.Client]:
-    # A long timeout, because many programs may share the processor.
-    with tenure.Client(server.address, timeout=SOON) as client:
+    with tenure.Client(server.address) as client:
         yield client
 
 
@@ -91,21 +103,24 @@ class Programs:
 
     def __init__(self, folder: Path, address: str) -> None:
         self.folder, self.started = folder, []  # type: Path, List[subprocess.Popen[str]]
-        path = os.pathsep.join([str(HERE.parent / "recipes"), str(HERE.parent / "src")])
+        path = os.pathsep.join(map(str, [HERE, HERE.parent / "recipes", HERE.parent / "src"]))
         self.environment: Dict[str, str] = {
             **os.environ,
             "TENURE_ENDPOINTS": address,
             "PYTHONPATH": path,
+            # It is noon there, so the date does not change during a test.
+            "TZ": f"TEST{time.gmtime().tm_hour - 12:+d}",
         }
         # With this variable, each program would compile all modules again.
         self.environment.pop("PYTHONDONTWRITEBYTECODE", None)
 
-    def start(self, *words: str) -> subprocess.Popen[str]:
+    def start(self, *words: str, role: str = "survives") -> subprocess.Popen[str]:
+        """`sitecustomize.py` describes the roles."""
         pipe = subprocess.PIPE
         program = subprocess.Popen(
             [sys.executable, *words],
             cwd=self.folder,
-            env=self.environment,
+            env={**self.environment, "TEST_ROLE": role},
             stdin=pipe,
             stdout=pipe,
             stderr=subprocess.STDOUT,
@@ -117,6 +132,11 @@ class Programs:
     def run(self, *words: str) -> str:
         """Runs a program to its end, and returns what it printed."""
         return self.start(*words).communicate(timeout=SOON)[0]
+
+    def resume(self, program: subprocess.Popen[str]) -> None:
+        """Ends one pause of a program."""
+        (self.folder / f"resume-{program.pid}").touch()
+        program.send_signal(signal.SIGCONT)
 
     def lines(self, file: str) -> List[str]:
         path = self.folder / file

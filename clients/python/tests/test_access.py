@@ -13,8 +13,22 @@ from urllib.request import ProxyHandler, Request, build_opener
 
 import pytest
 import tenure
-from conftest import SOON, Server
-from tenure._steps import Ask, NoAnswer
+from conftest import Server
+from patience import SOON, skip
+from tenure._steps import Ask, NoAnswer, Step
+
+
+def hurried(endpoint: str) -> tenure.Client:
+    """A client whose timeout is over after one try, however long that takes."""
+    client = tenure.Client(endpoint)
+    perform = client._core._perform
+
+    def slow(step: Step) -> object:
+        skip(SOON)
+        return perform(step)
+
+    client._core._perform = slow  # type: ignore[method-assign]
+    return client
 
 
 def test_a_client_with_a_certificate(tmp_path: Path) -> None:
@@ -26,22 +40,19 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
         with tenure.Client(server.address, cacert=ca, cert=cert, key=key) as client:
             with client.lock("a") as held:
                 client.put("a", "b", lock=held)
-        with tenure.Client(f"https://{server.address}", timeout=1) as stranger:
+        with hurried(f"https://{server.address}") as stranger:
             with pytest.raises(tenure.Unavailable, match="certificate"):
                 stranger.get("a")
 
         async def with_asyncio() -> None:
             address = server.address.replace("127.0.0.1", "localhost")
-            async with tenure.AsyncClient(
-                address, timeout=SOON, cacert=ca, cert=cert, key=key
-            ) as mine:
+            async with tenure.AsyncClient(address, cacert=ca, cert=cert, key=key) as mine:
                 await mine.put("large", "x" * 1_000_000)
                 large, small = await asyncio.gather(mine.get("large"), mine.get("a"))
                 assert large and small and (len(large.value), small.text) == (1_000_000, "b")
             async with tenure.AsyncClient(f"https://{address}") as stranger:
                 ask = Ask(f"https://{address}/v1/status", b"", SOON)
-                while "timed out" in str(reply := await stranger._core._async_http().send(ask)):
-                    pass  # The machine is too busy for a handshake.
+                reply = await stranger._core._async_http().send(ask)
                 assert isinstance(reply, NoAnswer) and not reply.sent and "certificate" in reply.why
 
         asyncio.run(with_asyncio())
@@ -52,13 +63,13 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
 
 
 def test_a_user_with_a_password(own_server: Server) -> None:
-    with tenure.Client(own_server.address, timeout=SOON) as client:
+    with tenure.Client(own_server.address) as client:
         client.change("users:add", {"name": "root", "password": "secret"})
         client.change("users:grant", {"name": "root", "role": "root"})
         client.change("access:enable")
         with pytest.raises(tenure.Denied):
             client.put("a", "b")
-    with tenure.Client(own_server.address, timeout=SOON, user="root", password="secret") as root:
+    with tenure.Client(own_server.address, user="root", password="secret") as root:
         with root.lock("a") as held:
             root.put("a", "b", lock=held)
     login = json.dumps({"user": "root", "password": "secret"}).encode()
@@ -72,8 +83,10 @@ def test_a_user_with_a_password(own_server: Server) -> None:
         assert again.get("a")
 
 
-def test_the_next_endpoint_is_asked_where_one_is_away(server: Server, name: str) -> None:
-    with tenure.Client(["127.0.0.1:1", server.address]) as client:
+def test_the_next_endpoint_is_asked_where_one_is_away(
+    server: Server, name: str, reserved: str
+) -> None:
+    with tenure.Client([reserved, server.address]) as client:
         for _ in range(4):
             client._core.member = 0
             client.add(name)
@@ -81,7 +94,7 @@ def test_the_next_endpoint_is_asked_where_one_is_away(server: Server, name: str)
 
 
 def test_a_connection_that_its_member_has_closed_is_not_used(own_server: Server) -> None:
-    with tenure.Client(own_server.address, timeout=SOON) as client:
+    with tenure.Client(own_server.address) as client:
         client.put("a", "b")
         own_server.stop()
         # Nothing was sent, so the outcome is known.
@@ -129,7 +142,7 @@ def test_a_server_of_another_kind_is_named() -> None:
     with HTTPServer(("127.0.0.1", 0), Other) as other:
         threading.Thread(target=other.serve_forever, daemon=True).start()
         address = f"127.0.0.1:{other.server_port}"
-        with tenure.Client(address, timeout=0.5) as client:
+        with hurried(address) as client:
             with pytest.raises(tenure.Unavailable, match=f"{address} answered HTTP 404"):
                 client.get("a")
         other.shutdown()

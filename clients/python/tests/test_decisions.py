@@ -14,7 +14,7 @@ from urllib.parse import unquote_to_bytes
 
 import pytest
 import tenure
-from conftest import until
+from patience import until
 from tenure import _lease
 from tenure._content import (
     GUESTS,
@@ -51,7 +51,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def core() -> Iterator[Core]:
-    with tenure.Client("10.0.0.1:1,10.0.0.2:2") as client:
+    with tenure.Client("10.0.0.1:1,10.0.0.2:2", timeout=5) as client:
         client._core.cluster = "1"  # Otherwise it would first choose a cluster.
         yield client._core
 
@@ -250,8 +250,8 @@ def test_an_open_change_holds_no_other_up() -> None:
         lambda c: tenure.Client(token="abc\n"),
     ],
 )
-def test_bad_input_is_refused_before_anything_is_sent(call: Any, core: Core) -> None:
-    with tenure.Client("127.0.0.1:1") as client, pytest.raises(tenure.Invalid):
+def test_bad_input_is_refused_before_anything_is_sent(call: Any, reserved: str) -> None:
+    with tenure.Client(reserved) as client, pytest.raises(tenure.Invalid):
         call(client)
 
 

@@ -14,7 +14,8 @@ from typing import Any, Awaitable, Callable, Iterator, List, Optional, Tuple
 
 import pytest
 import tenure
-from conftest import SOON, Server, until
+from conftest import Server
+from patience import SOON, until
 from tenure import _batch, _http
 from tenure._batch import CALLS_MAX, may_join
 from tenure._core import Json
@@ -29,8 +30,7 @@ TIMEOUT = 3 * SOON
 
 
 @pytest.fixture(autouse=True)
-def patience(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(_http, "CONNECT_TIMEOUT", SOON)
+def lasting_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "IDLE_SECONDS", 10 * SOON)
 
 
@@ -197,8 +197,8 @@ def test_a_connection_that_timed_out_is_not_used_again(scripted: Scripted, send:
     assert len(scripted.connections) == 2
 
 
-def test_without_a_connection_nothing_was_sent(send: Sender) -> None:
-    send.url = "http://127.0.0.1:1"
+def test_without_a_connection_nothing_was_sent(send: Sender, reserved: str) -> None:
+    send.url = f"http://{reserved}"
     reply = send()
     assert isinstance(reply, NoAnswer) and not reply.sent
 

@@ -4,22 +4,27 @@ from __future__ import annotations
 
 import asyncio
 import gc
+import math
 import os
 import socket
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any, Coroutine, List
 
 import pytest
 import tenure
-from conftest import SOON, Server, until
-from tenure._lease import now
-from tenure._steps import Ask, NoAnswer, Step
+from conftest import Server
+from patience import LONG, SOON, outlive, renew, skip, until
+from tenure._lease import Lease
+from tenure._steps import Ask, NoAnswer, Pause, Step, Steps
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
-    asyncio.run(asyncio.wait_for(work, 60))
+    asyncio.run(asyncio.wait_for(work, SOON))
+
+
+def has_waiter(client: tenure.Client, name: str) -> bool:
+    return bool(client.read("locks:get", {"name": name})["lock"]["waiter_count"] == "1")
 
 
 def test_a_held_lock_is_refused_with_its_owner(client: tenure.Client, name: str) -> None:
@@ -67,12 +72,13 @@ def test_a_lock_that_an_operator_takes_away_is_lost(
     server: Server, client: tenure.Client, name: str
 ) -> None:
     client.change("namespaces:create", {"name": name})
-    with tenure.Client(server.address, timeout=SOON, namespace=name) as inside:
-        session = inside.session(ttl=3)
+    with tenure.Client(server.address, namespace=name) as inside:
+        session = inside.session(ttl=LONG)
         kept, shared = (inside.lock(lock, session=session).acquire() for lock in ("a", "b"))
-        own = inside.lock("c", ttl=3).acquire()
+        own = inside.lock("c", ttl=LONG).acquire()
         for held in (shared, own):
             force_release(inside, held)
+        renew(session._lease)
         until(lambda: shared.lost and own.lost, "the loss")
         for held in (shared, own):
             with pytest.raises(tenure.Lost, match="taken away"):
@@ -84,17 +90,16 @@ def test_a_lock_that_an_operator_takes_away_is_lost(
 
 
 def test_a_lead_that_an_operator_ends_is_lost(client: tenure.Client, name: str) -> None:
-    with pytest.raises(tenure.Lost, match="taken away"), client.leader(name, ttl=3) as lead:
+    with pytest.raises(tenure.Lost, match="taken away"), client.leader(name, ttl=LONG) as lead:
         force_release(client, lead)
-        while True:
-            lead.check()
-            time.sleep(0.05)
+        renew(lead._session._lease)
+        until(lead.check, "the loss")
 
 
 def test_leaving_a_block_whose_lock_was_lost_says_so(client: tenure.Client, name: str) -> None:
-    with pytest.raises(tenure.Lost), client.lock(name, ttl=2) as held:
+    with pytest.raises(tenure.Lost), client.lock(name) as held:
         held._session._lease.end("the test has ended it")
-    with pytest.raises(KeyError), client.lock(name, ttl=2, wait=20) as held:
+    with pytest.raises(KeyError), client.lock(f"{name}-2") as held:
         held._session._lease.end("the test has ended it")
         raise KeyError("the error of the block is more important")
 
@@ -102,14 +107,15 @@ def test_leaving_a_block_whose_lock_was_lost_says_so(client: tenure.Client, name
 def test_each_entry_of_one_lock_has_a_grant_of_its_own(server: Server, name: str) -> None:
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client:
-            lock = client.lock(name, ttl=3, wait=30)
+            lock = client.lock(name, wait=SOON)
             entered, leave = asyncio.Event(), asyncio.Event()
 
             async def outlives_its_lease() -> None:
                 with pytest.raises(tenure.Lost):
                     async with lock as held:
-                        # As if the process were frozen: the lease is no longer renewed.
-                        held._session._lease._ttl = 0.1
+                        # As if the process had been frozen until its session expired.
+                        held._session._lease.end("the test has ended it")
+                        await client.change("sessions:end", {"id": held.session})
                         entered.set()
                         await leave.wait()
 
@@ -150,13 +156,13 @@ def test_blocks_may_be_left_by_other_threads(client: tenure.Client, name: str) -
 def test_a_task_that_is_cancelled_while_it_releases_still_does(server: Server, name: str) -> None:
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client:
-            held = await client.lock(name, ttl=60).acquire()
+            held = await client.lock(name, ttl=LONG).acquire()
             releasing = asyncio.ensure_future(held.release())
             await asyncio.sleep(0)
             releasing.cancel()
             with pytest.raises(asyncio.CancelledError):
                 await releasing
-            async with client.lock(name, wait=1):
+            async with client.lock(name, wait=SOON):
                 pass
 
     run(test())
@@ -168,8 +174,8 @@ def test_a_task_that_is_cancelled_while_it_waits_leaves_the_queue(
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client, client.lock(name):
             async with await client.session() as session:
-                own = client.lock(name, wait=60)
-                for lock in (own, client.lock(name, wait=60, session=session)):
+                own = client.lock(name, ttl=LONG, wait=LONG)
+                for lock in (own, client.lock(name, wait=LONG, session=session)):
                     waiting = asyncio.ensure_future(lock.acquire())
                     await until_waiters(client, name, 1)
                     waiting.cancel()
@@ -179,35 +185,40 @@ def test_a_task_that_is_cancelled_while_it_waits_leaves_the_queue(
 
 
 async def until_waiters(client: tenure.AsyncClient, name: str, count: int) -> None:
-    for _ in range(300):
-        answer = await client.read("locks:get", {"name": name})
-        if answer["lock"]["waiter_count"] == str(count):
-            return
+    while (await client.read("locks:get", {"name": name}))["lock"]["waiter_count"] != str(count):
         await asyncio.sleep(0.05)
-    pytest.fail(f"there are never {count} waiters")
 
 
 def test_a_session_is_renewed_while_its_lock_waits(client: tenure.Client, name: str) -> None:
-    held = client.lock(name).acquire()
-    threading.Timer(6, held.release).start()
-    with client.lock(name, ttl=2, wait=10) as mine:
-        lease = mine._session._lease
-        # Counted like the service, without the margin of the client.
-        assert lease._sent + lease.ttl - now() > 1
-        client.put(name, "mine", lock=mine)
+    held = client.lock(name, ttl=3 * LONG).acquire()
+    leases, keep = [], client._core.background.renew
+
+    def spied(lease: Lease, steps: Steps[None]) -> None:
+        leases.append(lease)
+        keep(lease, steps)
+
+    client._core.background.renew = spied  # type: ignore[method-assign]
+    with ThreadPoolExecutor(1) as thread:
+        waiting = thread.submit(client.lock(name, ttl=LONG, wait=3 * LONG).acquire)
+        try:
+            until(lambda: has_waiter(client, name), "the wait")
+            outlive(leases[0])
+        finally:
+            held.release()
+        client.put(name, "mine", lock=waiting.result(SOON))
 
 
 def test_a_lock_is_held_though_many_calls_wait(server: Server, name: str) -> None:
     """More than the 100 connections that pools usually have."""
 
     async def test() -> None:
-        async with tenure.AsyncClient(server.address) as client, client.lock(name):
-            async with await client.session() as session:
-                lock = client.lock(name, wait=60, session=session)
+        async with tenure.AsyncClient(server.address) as client, client.lock(name, ttl=3 * LONG):
+            async with await client.session(ttl=3 * LONG) as session:
+                lock = client.lock(name, wait=math.inf, session=session)
                 waiting = [asyncio.ensure_future(lock.acquire()) for _ in range(110)]
                 await until_waiters(client, name, len(waiting))
-                async with client.lock(f"{name}-2", ttl=3) as held:
-                    await asyncio.sleep(4)
+                async with client.lock(f"{name}-2", ttl=LONG) as held:
+                    outlive(held._session._lease)
                     await client.put(name, "mine", lock=held)
                 for one in waiting:
                     one.cancel()
@@ -237,10 +248,12 @@ def test_one_leads_and_others_find_it(client: tenure.Client, name: str) -> None:
 def test_a_leader_hears_of_a_candidate_with_a_higher_priority(
     client: tenure.Client, name: str
 ) -> None:
-    other = threading.Thread(target=lambda: client.leader(name, "bob", priority=1).acquire())
-    with client.leader(name, "ann", ttl=3) as lead:
+    other = threading.Thread(target=client.leader(name, "bob", ttl=LONG, priority=1).acquire)
+    with client.leader(name, "ann", ttl=LONG) as lead:
         other.start()
-        until(lambda: lead.should_yield, "the request to yield")
+        until(lambda: has_waiter(client, name), "the wait")
+        renew(lead._session._lease)
+        assert lead.should_yield
     other.join()
 
 
@@ -271,17 +284,16 @@ def test_a_lock_is_acquired_and_released_as_one_of_threading(
 def test_what_nobody_has_any_more_is_given_back(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
-    client.lock(name, ttl=60).acquire()
+    client.lock(name, ttl=LONG).acquire()
     assert f"`{name}` is released" in caplog.text
     caplog.clear()
-    with client.lock(name, wait=10):
+    with client.lock(name, wait=SOON):
         pass
-    assert not caplog.text
+    assert f"`{name}`" not in caplog.text
 
 
 def test_a_lock_after_a_lock_needs_no_wait(client: tenure.Client, name: str) -> None:
-    began = time.monotonic()
-    while time.monotonic() < began + 1:
+    for _ in range(30):
         with client.lock(name):
             pass
 
@@ -307,10 +319,10 @@ def test_keys_counters_and_transactions(client: tenure.Client, name: str) -> Non
 
 def test_the_last_seat_is_sold_once(client: tenure.Client, name: str) -> None:
     client.create_pool(name, 1)
-    with client.reserve(name) as seat:
+    with client.reserve(name, ttl=LONG) as seat:
         with pytest.raises(tenure.Held):
             client.reserve(name)
-    with client.reserve(name, wait=5) as seat:
+    with client.reserve(name, wait=SOON) as seat:
         seat.confirm()
     with pytest.raises(tenure.Held):
         client.reserve(name)
@@ -326,19 +338,22 @@ def test_an_effect_happens_once(client: tenure.Client, name: str) -> None:
     with pytest.raises(RuntimeError):
         client.once(f"mail={name}", fails)
 
+    perform, is_waiting = client._core._perform, threading.Event()
+
+    def spied(step: Step) -> object:
+        if isinstance(step, Pause):
+            is_waiting.set()
+        return perform(step)
+
     def sends(attempt: tenure.Attempt) -> str:
         attempts.append(attempt)
-        time.sleep(0.3)
+        assert is_waiting.wait(SOON), "the other caller waits"
         return "sent"
 
-    both = [
-        threading.Thread(target=client.once, args=[f"mail={name}", sends], kwargs={"wait": 30})
-        for _ in range(2)
-    ]
-    for thread in both:
-        thread.start()
-    for thread in both:
-        thread.join()
+    client._core._perform = spied  # type: ignore[method-assign]
+    with ThreadPoolExecutor(2) as threads:
+        both = threads.map(lambda _: client.once(f"mail={name}", sends, wait=SOON).ran, "ab")
+        assert sorted(both) == [False, True]
     done = client.once(f"mail={name}", sends)
     assert (done.text, done.ran, done.unconfirmed) == ("sent", False, False)
     assert [one.number for one in attempts] == [1, 2]
@@ -355,15 +370,18 @@ def test_the_fields_of_a_key_may_be_in_any_order(client: tenure.Client, name: st
 
 
 def test_what_was_paid_for_is_not_given_back_where_no_server_answers(own_server: Server) -> None:
-    with tenure.Client(own_server.address, timeout=2) as client:
+    with tenure.Client(own_server.address) as client:
         client.create_pool("finale", 2)
-        with pytest.raises(KeyError), client.reserve("finale"), client.reserve("finale") as paid:
+        unpaid, paid = (client.reserve("finale", ttl=LONG) for _ in range(2))
+        with pytest.raises(KeyError), unpaid, paid:
             own_server.stop()
+            client._core.timeout = 0.3
             with pytest.raises(tenure.Unavailable):
                 paid.confirm()
             raise KeyError("the error of the block is more important")
+        client._core.timeout = SOON
         own_server.start()
-    with tenure.Client(own_server.address, timeout=SOON) as client:
+    with tenure.Client(own_server.address) as client:
         client.reserve("finale", wait=SOON)
         with pytest.raises(tenure.Held):
             client.reserve("finale")
@@ -371,7 +389,9 @@ def test_what_was_paid_for_is_not_given_back_where_no_server_answers(own_server:
         paid.confirm()
 
 
-@pytest.mark.parametrize("result", [{"id": 1}, 5, "x" * 300_000, "\udcff"])
+@pytest.mark.parametrize(
+    "result", [{"id": 1}, 5, "x" * 300_000, "\udcff"], ids=["dict", "int", "long", "surrogate"]
+)
 def test_an_effect_happens_once_whatever_it_returns(
     client: tenure.Client, name: str, result: Any
 ) -> None:
@@ -419,13 +439,14 @@ def test_an_effect_that_was_only_promised_has_not_happened(
 def test_an_effect_whose_claim_was_not_received_has_not_begun(
     server: Server, client: tenure.Client, name: str, instead: object
 ) -> None:
-    with tenure.Client(server.address, timeout=3) as unlucky:
+    with tenure.Client(server.address) as unlucky:
         perform = unlucky._core._perform
 
         def lose_answers(step: Step) -> object:
             result = perform(step)
             if isinstance(instead, BaseException):
                 raise instead
+            skip(SOON)  # No time is left for another try.
             return instead if isinstance(step, Ask) else result
 
         unlucky._core._perform = lose_answers  # type: ignore[method-assign]
@@ -446,7 +467,7 @@ def test_an_effect_whose_task_was_cancelled_while_it_was_claimed_has_not_begun(
                 result = await perform(http, step)
                 if asyncio.get_running_loop() is loop and not has_begun.is_set():
                     has_begun.set()
-                    await asyncio.sleep(60)
+                    await asyncio.sleep(LONG)
                 return result
 
             client._core._perform_async = hang  # type: ignore[method-assign]
@@ -466,12 +487,18 @@ def test_an_effect_of_a_task(server: Server, name: str) -> None:
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client:
             assert (await client.once(f"mail={name}", sends)).text == "sent"
-            slow = asyncio.ensure_future(client.once(f"slow={name}", lambda _: asyncio.sleep(60)))
-            await asyncio.sleep(0.5)
+            has_begun = asyncio.Event()
+
+            async def hangs(attempt: tenure.Attempt) -> None:
+                has_begun.set()
+                await asyncio.sleep(LONG)
+
+            slow = asyncio.ensure_future(client.once(f"slow={name}", hangs))
+            await has_begun.wait()
             slow.cancel()
             # It is unknown whether the work was done.
             with pytest.raises(tenure.NeedsReconcile):
-                await client.once(f"slow={name}", sends, wait=30)
+                await client.once(f"slow={name}", sends, wait=SOON)
 
     run(test())
 

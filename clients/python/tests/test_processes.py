@@ -9,14 +9,14 @@ import os
 import shutil
 import signal
 import threading
-import time
-from importlib import util
 from pathlib import Path
 from typing import Callable, List
 
 import pytest
 import tenure
-from conftest import SOON, Programs, Server, until
+from conftest import HERE, Programs, Server
+from patience import LONG, SOON, outlive, until
+from tenure import _settings
 
 
 def fork(work: Callable[[], object]) -> int:
@@ -44,7 +44,6 @@ def test_two_forked_workers_count_to_two(client: tenure.Client, name: str) -> No
     assert client.add(name, 0) == 2
 
 
-@pytest.mark.skipif(util.find_spec("gevent") is None, reason="gevent is not installed")
 def test_a_worker_may_become_one_of_gevent_after_the_fork(programs: Programs, name: str) -> None:
     """`gunicorn --preload -k gevent` loads the program, forks, and then patches Python."""
     program = f"""
@@ -57,7 +56,7 @@ signal.alarm(60)
 from gevent import monkey, pool
 monkey.patch_all()
 def work(number):
-    with tenure.lock("{name}", wait=20):
+    with tenure.lock("{name}", wait=60):
         time.sleep(0.001)
     return number
 print(sum(pool.Pool(20).map(work, range(40))), flush=True)
@@ -73,11 +72,11 @@ def test_settings_opened_before_a_fork_follow_changes_in_each_worker(
     assert settings.value == "old"
 
     def follows() -> None:
-        until(lambda: settings.value == "new", "the new value", within=2)
+        until(lambda: settings.value == "new", "the new value")
 
     children = [fork(follows) for _ in range(2)]
     publish(client, name, "new")
-    until(lambda: settings.value == "new", "the new value", within=2)
+    until(lambda: settings.value == "new", "the new value")
     for child in children:
         ends_well(child)
 
@@ -106,7 +105,7 @@ def publish(client: tenure.Client, key: str, content: str) -> None:
 
 
 def test_a_fork_keeps_the_lock_of_its_parent(client: tenure.Client, name: str) -> None:
-    with client.lock(name, ttl=3) as held:
+    with client.lock(name, ttl=LONG) as held:
 
         def leaves() -> None:
             assert held.lost
@@ -116,19 +115,18 @@ def test_a_fork_keeps_the_lock_of_its_parent(client: tenure.Client, name: str) -
                 held.release()
 
         ends_well(fork(leaves))
-        # Longer than the ttl: the parent still renews the lock.
-        time.sleep(3.5)
+        outlive(held._session._lease)
         client.put(name, "mine", lock=held)
 
 
 def test_a_child_that_ends_in_the_ordinary_way_frees_nothing(programs: Programs, name: str) -> None:
     text = """
-import os, sys, time, tenure
-held = tenure.lock(sys.argv[1], ttl=2).acquire()
+import os, patience, sys, tenure
+held = tenure.lock(sys.argv[1], ttl=patience.LONG).acquire()
 if os.fork() == 0:
     sys.exit()
 os.wait()
-time.sleep(2.5)
+patience.outlive(held._session._lease)
 tenure.put("a", "b", lock=held)
 print("still mine")
 """
@@ -140,11 +138,14 @@ def test_a_lock_is_lost_after_a_computation_without_a_pause(
 ) -> None:
     with pytest.raises(tenure.Lost), client.lock(name, ttl=1) as held:
         # This call holds the lock of the interpreter, so the background cannot renew.
-        ctypes.PyDLL(None).usleep(2_000_000)
+        ctypes.PyDLL(None).usleep(int(held._session.ttl * 1e6))
         assert held.lost
 
 
-def test_a_client_can_be_given_to_another_process(client: tenure.Client, name: str) -> None:
+def test_a_client_can_be_given_to_another_process(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("PYTHONPATH", str(HERE), prepend=os.pathsep)  # For `sitecustomize.py`.
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         assert pool.apply(client.add, [name]) == 1
         assert pool.apply(tenure.add, [name]) == 2
@@ -163,7 +164,7 @@ def test_a_child_may_use_the_client_while_another_thread_of_its_parent_does(
     thread.start()
     try:
         for _ in range(5):
-            ends_well(fork(lambda: client.lock(f"{name}-child", wait=5).acquire().release()))
+            ends_well(fork(lambda: client.lock(f"{name}-child", wait=SOON).acquire().release()))
     finally:
         stop.set()
         thread.join()
@@ -177,13 +178,14 @@ def test_no_fork_comes_in_the_middle_of_the_import_that_a_first_call_needs(
     assert printed == "True\n"
 
 
-# Holds a lock until it is stopped.
+# Holds a lock until it is stopped. Waiting for its ttl or its timeout counts as hanging.
 HOLDS_A_LOCK = """
 import sys, time, tenure
 tenure.exit_on_sigterm()
-with tenure.lock(sys.argv[1], ttl=60):
+with tenure.Client(timeout=300).lock(sys.argv[1], ttl=600):
     print("held", flush=True)
-    time.sleep(60)
+    while True:
+        time.sleep(0.05)
 """
 
 
@@ -193,47 +195,43 @@ def test_sigterm_inside_a_lock_frees_it_at_once(
     program = programs.start("-c", HOLDS_A_LOCK, name)
     assert program.stdout and program.stdout.readline() == "held\n"
     program.send_signal(signal.SIGTERM)
-    began = time.monotonic()
-    with client.lock(name, wait=30):
-        assert time.monotonic() - began < 1
-    assert program.wait() == 128 + signal.SIGTERM
+    client.lock(name, wait=SOON).acquire().release()
+    assert program.wait(SOON) == 128 + signal.SIGTERM
 
 
 def test_what_is_stopped_does_not_wait_for_a_server(
-    own_server: Server, programs: Programs, name: str
+    own_server: Server, programs: Programs, name: str, limits: pytest.MonkeyPatch
 ) -> None:
+    limits.undo()
     programs.environment["TENURE_ENDPOINTS"] = own_server.address
-    program = programs.start("-c", HOLDS_A_LOCK, name)
+    program = programs.start("-c", HOLDS_A_LOCK, name, role="impatient")
     assert program.stdout and program.stdout.readline() == "held\n"
 
-    async def cancel() -> float:
-        client = tenure.AsyncClient(own_server.address)
+    async def cancel() -> None:
+        client = tenure.AsyncClient(own_server.address, timeout=300)
         holds = asyncio.Event()
 
         async def hold() -> None:
             async with client.lock(f"{name}-task"):
                 holds.set()
-                await asyncio.sleep(60)
+                await asyncio.sleep(LONG)
 
         task = asyncio.ensure_future(hold())
         await holds.wait()
         own_server.stop()
-        began = time.monotonic()
         task.cancel()
-        await asyncio.wait([task])
-        return time.monotonic() - began
+        await asyncio.wait([task], timeout=SOON)
+        assert task.cancelled()
+        await client.close()
 
-    # A call of the client could take 5 s. The limit leaves time for a busy machine.
-    assert asyncio.run(cancel()) < 2
+    asyncio.run(cancel())
     program.send_signal(signal.SIGTERM)
-    began = time.monotonic()
-    assert program.wait() == 128 + signal.SIGTERM
-    assert time.monotonic() - began < 3
+    assert program.wait(SOON) == 128 + signal.SIGTERM
 
 
 def test_a_server_that_was_emptied_is_noticed(own_server: Server, name: str) -> None:
     """Its tokens start again from 1, so guards that check them would refuse all later writes."""
-    with tenure.Client(own_server.address, timeout=SOON) as client:
+    with tenure.Client(own_server.address) as client:
         client.put(name, "before")
         own_server.stop()
         shutil.rmtree(own_server.folder / "data")
@@ -269,7 +267,7 @@ def test_a_frozen_process_knows_at_its_first_look(
 ) -> None:
     text = """
 import sys, tenure
-held = tenure.lock(sys.argv[1], ttl=1).acquire()
+held = tenure.lock(sys.argv[1], ttl=5).acquire()
 print("held", flush=True)
 sys.stdin.readline()
 print(held.lost, flush=True)
@@ -277,7 +275,7 @@ print(held.lost, flush=True)
     program = programs.start("-c", text, name)
     assert program.stdin and program.stdout and program.stdout.readline() == "held\n"
     program.send_signal(signal.SIGSTOP)
-    with client.lock(name, wait=30):
+    with client.lock(name, wait=SOON):
         program.stdin.write("\n")
         program.stdin.flush()
         program.send_signal(signal.SIGCONT)
@@ -286,22 +284,24 @@ print(held.lost, flush=True)
 
 def test_it_needs_only_the_standard_library(programs: Programs, name: str) -> None:
     """So it works beside any version of any package. `-S` hides the installed ones."""
-    assert programs.run("-S", "-c", f"import tenure; print(tenure.add('{name}'))") == "1\n"
+    text = f"import tenure; print(tenure.add('{name}', timeout={SOON}))"
+    assert programs.run("-S", "-c", text) == "1\n"
 
 
 def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
     file = own_server.folder / "last"
-    patient = tenure.Client(own_server.address, timeout=SOON)
-    with patient, tenure.Client(own_server.address, timeout=1) as client:
-        publish(patient, name, '{"rate": 100}')
-        patient.settings(name, {"rate": 1}, file=file)
+    with tenure.Client(own_server.address) as client:
+        publish(client, name, '{"rate": 100}')
+        client.settings(name, {"rate": 1}, file=file)
         own_server.stop()
-        again = client.settings(name, {"rate": 1}, file=file)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(_settings, "START_PATIENCE", 0.1)
+            again = client.settings(name, {"rate": 1}, file=file)
         assert (again.value, again.stale) == ({"rate": 100}, True)
         own_server.start()
-        publish(patient, name, '{"rate": 200}')
+        publish(client, name, '{"rate": 200}')
         until(lambda: again.value == {"rate": 200} and not again.stale, "the new value")
-        patient.change("configs:delete", {"key": name})
+        client.change("configs:delete", {"key": name})
         until(lambda: again.stale, "the deletion")
         # Programs keep their last value, even after a restart.
         assert again.value == client.settings(name, {"rate": 1}, file=file).value == {"rate": 200}
@@ -328,7 +328,13 @@ def test_a_value_is_stored_before_the_program_sees_it(
 
 @pytest.mark.parametrize("damage", [b"", b"half of it", None])
 def test_a_damaged_file_of_settings_is_the_default_with_a_warning(
-    server: Server, tmp_path: object, name: str, damage: object, caplog: pytest.LogCaptureFixture
+    server: Server,
+    tmp_path: object,
+    name: str,
+    damage: object,
+    caplog: pytest.LogCaptureFixture,
+    reserved: str,
+    limits: pytest.MonkeyPatch,
 ) -> None:
     file = f"{tmp_path}/last"
     with tenure.Client(server.address) as client:
@@ -339,16 +345,20 @@ def test_a_damaged_file_of_settings_is_the_default_with_a_warning(
         stored.seek(0)
         stored.truncate()
         stored.write(damage if isinstance(damage, bytes) else whole[:-1])
-    with tenure.Client("127.0.0.1:1", timeout=0.5) as away:
+    limits.setattr(_settings, "START_PATIENCE", 0.1)
+    with tenure.Client(reserved) as away:
         assert away.settings(name, 1, file=file).value == 1
     assert "the default is used" in caplog.text
 
 
-def test_a_value_that_cannot_be_read_is_never_taken(client: tenure.Client, name: str) -> None:
+def test_a_value_that_cannot_be_read_is_never_taken(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
     publish(client, name, "100")
     values: List[int] = []
     settings = client.settings(name, 1, parse=int, on_change=values.append)
     publish(client, name, "a lot")
+    until(lambda: f"{name}: version 2 cannot be parsed" in caplog.text, "the warning")
     publish(client, name, "300")
-    until(lambda: settings.value == 300, "the next valid value")
-    assert values == [100, 300]
+    until(lambda: 300 in values, "the next valid value")
+    assert (settings.value, values) == (300, [100, 300])

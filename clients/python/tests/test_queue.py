@@ -6,13 +6,12 @@ import asyncio
 import signal
 import sys
 import threading
-import time
 from typing import Any, Dict, Iterator, List
 
 import pytest
 import tenure
-from conftest import Programs, Server, until
-from tenure import _lease
+from conftest import Programs, Server
+from patience import LONG, SOON, outlive, outstay, skip, until
 
 
 def read_job(client: tenure.Client, job: str) -> Dict[str, Any]:
@@ -40,12 +39,15 @@ class Running:
 
 
 def test_a_long_job_is_prolonged_and_done_once(client: tenure.Client, name: str) -> None:
+    outlived = threading.Event()
+
     def work(job: tenure.Job) -> None:
-        time.sleep(3)
-        job.check()
+        outlive(job._lease)
+        outlived.set()
 
     id = client.enqueue(name, "body")
-    with Running(client.worker(name, work, visibility=2)):
+    with Running(client.worker(name, work, visibility=LONG)):
+        assert outlived.wait(SOON)
         until(lambda: read_job(client, id)["state"] == "done", "the end of the job")
     assert read_job(client, id)["attempt"] == 1
 
@@ -55,11 +57,12 @@ def test_a_worker_that_stops_ends_its_job(client: tenure.Client, name: str) -> N
 
     def work(job: tenure.Job) -> None:
         began.set()
-        time.sleep(1)
+        outstay(worker)
 
     id = client.enqueue(name, "body")
-    with Running(client.worker(name, work)):
-        assert began.wait(30)
+    worker = client.worker(name, work, visibility=LONG)
+    with Running(worker):
+        assert began.wait(SOON)
     assert (read_job(client, id)["state"], read_job(client, id)["attempt"]) == ("done", 1)
 
 
@@ -68,14 +71,13 @@ def test_a_job_that_comes_while_a_worker_stops_goes_to_another(
 ) -> None:
     client.enqueue(name, "first", delay=0)
     done: List[str] = []
-    with Running(client.worker(name, lambda job: done.append(job.text))) as worker:
+    # If this worker kept the second job, the other one would wait for the whole visibility.
+    with Running(client.worker(name, lambda job: done.append(job.text), visibility=LONG)) as worker:
         until(lambda: done and receivers(client, name) == 1, "the wait of the worker")
         worker.stop()
         id = client.enqueue(name, "second")
-        began = time.monotonic()
         with Running(client.worker(name, lambda job: done.append(f"{job.text} {job.attempt}"))):
             until(lambda: len(done) == 2, "the second job")
-        assert time.monotonic() - began < 1
     assert done == ["first", "second 1"]
     assert read_job(client, id)["attempts"] == [] or read_job(client, id)["attempt"] == 1
 
@@ -90,6 +92,8 @@ def test_what_a_handler_raises_decides(client: tenure.Client, name: str) -> None
             sys.exit(3)
         raise ValueError("a bug")
 
+    settings = {"backoff_first_ms": int(LONG * 1000), "jitter": False}
+    client.change("queues:configure", {"queue": name, "settings": settings})
     jobs = {text: client.enqueue(name, text) for text in ("later", "never", "exit", "bug")}
     with Running(client.worker(name, work, concurrency=2)):
         states = {"later": "backoff", "never": "dead", "exit": "backoff", "bug": "backoff"}
@@ -147,7 +151,7 @@ async def main():
 asyncio.run(main())
 """
     id = client.enqueue(name, "body")
-    assert programs.start("-c", text, name).wait(30) == 3
+    assert programs.start("-c", text, name).wait(SOON) == 3
     until(lambda: read_job(client, id)["attempts"], "the end of the attempt")
     assert read_job(client, id)["attempts"][0]["how"] == "failed"
 
@@ -156,13 +160,14 @@ def test_a_signal_lets_a_worker_of_tasks_end_its_job(
     client: tenure.Client, programs: Programs, name: str
 ) -> None:
     text = """
-import asyncio, signal, sys, tenure
+import asyncio, patience, signal, sys, tenure
 async def work(job):
     print("began", flush=True)
-    await asyncio.sleep(1)
+    await asyncio.to_thread(patience.outstay, worker)
 async def main():
+    global worker
     async with tenure.AsyncClient() as client:
-        worker = client.worker(sys.argv[1], work)
+        worker = client.worker(sys.argv[1], work, visibility=patience.LONG)
         asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, worker.stop)
         await worker.run()
 asyncio.run(main())
@@ -171,24 +176,21 @@ asyncio.run(main())
     program = programs.start("-c", text, name)
     assert program.stdout and program.stdout.readline() == "began\n"
     program.send_signal(signal.SIGTERM)
-    assert program.wait(30) == 0
+    assert program.wait(SOON) == 0
     assert (read_job(client, id)["state"], read_job(client, id)["attempt"]) == ("done", 1)
 
 
 def test_a_job_that_computes_for_too_long_is_lost_at_its_next_look(
-    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+    client: tenure.Client, name: str
 ) -> None:
     seen: List[str] = []
 
     def work(job: tenure.Job) -> None:
-        later = _lease.now() + 40
-        monkeypatch.setattr(_lease, "now", lambda: later)
+        skip(40)
         try:
             job.check()
         except tenure.Lost as error:
             seen.append(str(error))
-        finally:
-            monkeypatch.undo()
 
     client.enqueue(name, "body")
     with Running(client.worker(name, work, visibility=30)):
@@ -204,22 +206,23 @@ def test_a_cancelled_job_stops_its_task(server: Server, client: tenure.Client, n
             async def work(job: tenure.Job) -> None:
                 began.set()
                 try:
-                    await asyncio.sleep(60)
+                    await asyncio.sleep(LONG)
                 finally:
                     ended.set()
 
             id = await other.enqueue(name, "body")
-            worker = other.worker(name, work, visibility=3)
+            worker = other.worker(name, work, visibility=LONG)
             running = asyncio.ensure_future(worker.run())
             await began.wait()
             cancel = {"id": id, "reason": "a test"}
             await other.change("queues:cancel", cancel)
+            skip(LONG / 2)  # The next heartbeat is due.
             await ended.wait()
             worker.stop()
             await running
             assert read_job(client, id)["state"] == "cancelled"
 
-    asyncio.run(asyncio.wait_for(test(), 60))
+    asyncio.run(asyncio.wait_for(test(), SOON))
 
 
 def test_a_cancelled_worker_gives_its_job_back(
@@ -231,7 +234,7 @@ def test_a_cancelled_worker_gives_its_job_back(
 
             async def work(job: tenure.Job) -> None:
                 began.set()
-                await asyncio.sleep(60)
+                await asyncio.sleep(LONG)
 
             id = await other.enqueue(name, "body")
             running = asyncio.ensure_future(other.worker(name, work, grace=0.1).run())
@@ -241,7 +244,7 @@ def test_a_cancelled_worker_gives_its_job_back(
                 await running
             return id
 
-    id = asyncio.run(asyncio.wait_for(test(), 60))
+    id = asyncio.run(asyncio.wait_for(test(), SOON))
     until(lambda: read_job(client, id)["state"] == "ready", "the job")
     assert read_job(client, id)["attempts"][0]["how"] == "released"
 
@@ -253,6 +256,10 @@ def test_a_verdict_counts_though_the_worker_stops(
     threads = """
 import sys, time, tenure
 tenure.exit_on_sigterm()
+class Slow(tenure.Reject):
+    def __str__(self):
+        time.sleep(0.1)  # The fault: the thread is slow between its handler and its report.
+        return "the card is blocked"
 def work(job):
     print("began", flush=True)
     try:
@@ -260,7 +267,7 @@ def work(job):
             job.check()
             time.sleep(0.05)
     except tenure.Lost:
-        raise tenure.Reject("the card is blocked")
+        raise Slow
 tenure.worker(sys.argv[1], work, grace=0.2).run()
 """
     id = client.enqueue(name, "for threads")
@@ -275,7 +282,7 @@ tenure.worker(sys.argv[1], work, grace=0.2).run()
             async def work(job: tenure.Job) -> None:
                 running.cancel()
                 try:
-                    await asyncio.sleep(60)
+                    await asyncio.sleep(LONG)
                 except asyncio.CancelledError:
                     raise tenure.Retry("the bank is closed", delay=3600) from None
 
@@ -284,7 +291,7 @@ tenure.worker(sys.argv[1], work, grace=0.2).run()
             await asyncio.wait([running])
             return id
 
-    id = asyncio.run(asyncio.wait_for(tasks(), 60))
+    id = asyncio.run(asyncio.wait_for(tasks(), SOON))
     until(lambda: int(read_job(client, id)["remaining_ms"]) > 3_000_000, "the delay")
 
 

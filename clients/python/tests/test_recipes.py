@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import http.client
 import json
 import os
 import shutil
@@ -9,15 +10,15 @@ import signal
 import sqlite3
 import subprocess
 import tempfile
-import urllib.error
-import urllib.request
+from contextlib import closing
 from pathlib import Path
 from typing import Any, Dict, Iterator
 
 import psycopg
 import pytest
 import tenure
-from conftest import HERE, Programs, until
+from conftest import HERE, Programs
+from patience import SOON, until
 
 RECIPES = HERE.parent / "recipes"
 PROGRAMS = sorted(path for path in RECIPES.glob("*.py") if path.name != "shop.py")
@@ -25,6 +26,20 @@ PROGRAMS = sorted(path for path in RECIPES.glob("*.py") if path.name != "shop.py
 
 def recipe(name: str) -> str:
     return str(RECIPES / f"{name}.py")
+
+
+def end_holder(client: tenure.Client, lock: str) -> None:
+    """Ends the session that holds a lock, as the end of its ttl would."""
+    [holder] = client.read("locks:get", {"name": lock})["lock"]["holders"]
+    client.change("sessions:end", {"id": holder["session"]})
+
+
+def await_done(client: tenure.Client, job: str) -> None:
+    until(lambda: client.read("jobs:get", {"id": job})["job"]["state"] == "done", "the job's end")
+
+
+def shorten_backoff(client: tenure.Client, queue: str) -> None:
+    client.change("queues:configure", {"queue": queue, "settings": {"backoff_first_ms": 10}})
 
 
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
@@ -35,7 +50,7 @@ def test_a_recipe_is_short_and_stands_in_the_cookbook(path: object) -> None:
 
 
 def test_charge_once(programs: Programs, name: str) -> None:
-    first = programs.start(recipe("charge_once"), name)
+    first = programs.start(recipe("charge_once"), name, role="dies")
     until(lambda: programs.lines("charges.log"), "the charge")
     first.kill()
     assert programs.run(recipe("charge_once"), name) == f"receipt for order {name}\n"
@@ -48,42 +63,43 @@ def test_charge_web(programs: Programs, name: str) -> None:
     def start() -> str:
         """Starts the service, and returns its address."""
         words = ["-m", "flask", "--app", recipe("charge_web"), "run", "--port", "0"]
-        shop = programs.start(*words)
+        shop = programs.start(*words, role="pauses")
         assert shop.stdout
         for line in shop.stdout:
             if " on http://" in line:
-                return line.split()[-1]
+                return line.split("http://")[1].strip()
         pytest.fail("the service does not start")
 
-    def charge(address: str, key: str, timeout: float = 30) -> int:
-        headers = {"Idempotency-Key": key, "X-User": name}
-        request = urllib.request.Request(f"{address}/orders/7/charge", b"", headers)
-        try:
-            with urllib.request.urlopen(request, timeout=timeout) as answer:
-                return int(answer.status)
-        except urllib.error.HTTPError as error:
-            return error.code
+    def send(address: str, key: str) -> closing[http.client.HTTPConnection]:
+        phone = http.client.HTTPConnection(address, timeout=SOON)
+        phone.request("POST", "/orders/7/charge", b"", {"Idempotency-Key": key, "X-User": name})
+        return closing(phone)
+
+    def charge(address: str, key: str) -> int:
+        with send(address, key) as phone:
+            return phone.getresponse().status
 
     address = start()
     # The customer's phone gives up, and repeats its request.
-    with pytest.raises(OSError):
-        charge(address, "one", timeout=1.5)
+    with send(address, "one"):
+        until(lambda: programs.lines("charges.log"), "the first charge")
+    programs.resume(programs.started[-1])
     until(lambda: charge(address, "one") == 201, "the receipt")
     assert len(programs.lines("charges.log")) == 1
     # The service is killed in the middle: then the outcome is unknown.
-    with pytest.raises(OSError):
-        charge(address, "two", timeout=1.5)
+    with send(address, "two"):
+        until(lambda: len(programs.lines("charges.log")) == 2, "the second charge")
     programs.started[-1].kill()
     address = start()
     assert charge(address, "two") == 409
 
 
 def test_cron_once(programs: Programs, client: tenure.Client) -> None:
-    first = programs.start(recipe("cron_once"))
+    first = programs.start(recipe("cron_once"), role="dies")
     until(lambda: programs.lines("reports.log"), "the report")
     others = [programs.start(recipe("cron_once")) for _ in range(2)]
     first.kill()
-    assert [one.wait(60) for one in others] == [0, 0]
+    assert [one.wait(SOON) for one in others] == [0, 0]
     assert programs.lines("reports.log") == ["report", "report"]
 
 
@@ -91,8 +107,7 @@ def test_cron_once(programs: Programs, client: tenure.Client) -> None:
 def postgres(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A new PostgreSQL server for the test and its programs."""
     installed = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
-    if not installed:
-        pytest.skip("PostgreSQL is not installed")
+    assert installed, "this test needs PostgreSQL in /usr/lib/postgresql"
     folder = tempfile.mkdtemp()
     who: Dict[str, Any] = {}
     if os.getuid() == 0:  # PostgreSQL refuses to run as root.
@@ -119,55 +134,68 @@ def test_cron_once_postgres(postgres: None, programs: Programs) -> None:
         db.execute(subprocess.run(pack, check=True, capture_output=True).stdout)
         db.execute("create table sale (cents int); insert into sale values (100)")
         db.execute("create table report (total int)")
+        # The recipe's pause lasts until the test releases a lock: one for each number of sales.
+        pause = "select pg_advisory_xact_lock_shared(count(*)) from sale"
+        db.execute(f"create function pg_sleep(int) returns void language sql as '{pause}'")
+        db.execute("select pg_advisory_lock(1), pg_advisory_lock(2)")
 
-        def fenced() -> int:
-            """Returns the highest token in the database."""
-            return sum(token for (token,) in db.execute("select token from tenure_fence"))
+        def paused() -> int:
+            waiting = "select from pg_locks where locktype = 'advisory' and not granted"
+            return db.execute(waiting).rowcount
 
-        ann = programs.start(recipe("cron_once_postgres"))
-        token = until(fenced, "the first run")
+        ann = programs.start(recipe("cron_once_postgres"), role="dies")
+        until(paused, "the first run")
+        [[token]] = db.execute("select token from tenure_fence")
         ann.send_signal(signal.SIGSTOP)
         db.execute("insert into sale values (50)")
         bob = programs.start(recipe("cron_once_postgres"))
-        until(lambda: fenced() > token, "the second run")
+        until(lambda: paused() == 2, "the second run")
+        db.execute("select pg_advisory_unlock(1)")
         ann.send_signal(signal.SIGCONT)
-        assert f'token {token} for "report" is stale' in ann.communicate(timeout=30)[0]
-        assert bob.communicate(timeout=30)[0] == ""
+        assert f'token {token} for "report" is stale' in ann.communicate(timeout=SOON)[0]
+        db.execute("select pg_advisory_unlock(2)")
+        assert bob.communicate(timeout=SOON)[0] == ""
         # A later run finds that the work is done.
         assert programs.run(recipe("cron_once_postgres")) == ""
         assert db.execute("select total from report").fetchall() == [(150,)]
 
 
 def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> None:
-    client.enqueue("mails", name)
-    first = programs.start(recipe("worker_pool"))
+    shorten_backoff(client, "mails")
+    job = client.enqueue("mails", name)
+    first = programs.start(recipe("worker_pool"), role="dies")
     until(lambda: programs.lines("mails.log"), "the mail")
     first.kill()
-    second = programs.start(recipe("worker_pool"))
+    second = programs.start(recipe("worker_pool"), role="pauses")
+    await_done(client, job)
     other = f"{name}-2"
-    client.enqueue("mails", other)
+    job = client.enqueue("mails", other)
     until(lambda: other in programs.lines("mails.log"), "the next mail")
     # It finishes its job, and takes no new one.
     second.send_signal(signal.SIGTERM)
-    assert second.wait(60) == 128 + signal.SIGTERM
+    until(lambda: client.read("queues:get", {"name": "mails"})["queue"]["receivers"] == "0")
+    programs.resume(second)
+    assert second.wait(SOON) == 128 + signal.SIGTERM
+    await_done(client, job)
     assert programs.lines("mails.log") == [name, other]
 
 
 def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> None:
-    db = sqlite3.connect(programs.folder / "shop.db")
+    db = sqlite3.connect(programs.folder / "shop.db", timeout=SOON)
     db.execute("create table done (job text primary key)")
     db.execute("create table credit (customer text, cents int)")
+    shorten_backoff(client, "customers")
     job = client.enqueue("customers", name)
-    first = programs.start(recipe("welcome_once"))
+    first = programs.start(recipe("welcome_once"), role="dies")
     until(lambda: db.execute("select * from credit").fetchall(), "the credit")
     first.kill()
     programs.start(recipe("welcome_once"))
-    until(lambda: client.read("jobs:get", {"id": job})["job"]["state"] == "done", "the end")
+    await_done(client, job)
     assert db.execute("select * from credit").fetchall() == [(name, 500)]
     db.close()
 
 
-def test_live_settings(programs: Programs, client: tenure.Client) -> None:
+def test_live_settings(programs: Programs, client: tenure.Client, reserved: str) -> None:
     def publish(rate: int) -> None:
         content = json.dumps({"rate": rate})
         client.change("configs:publish", {"key": "app/limits", "content": content})
@@ -182,16 +210,18 @@ def test_live_settings(programs: Programs, client: tenure.Client) -> None:
     expect(100)
     program.kill()
     # No server can be reached when it starts again.
-    programs.environment["TENURE_ENDPOINTS"] = "127.0.0.1:1"
-    program = programs.start(recipe("live_settings"))
+    programs.environment["TENURE_ENDPOINTS"] = reserved
+    program = programs.start(recipe("live_settings"), role="impatient")
     expect(100)
 
 
-def test_one_leader(programs: Programs) -> None:
+def test_one_leader(programs: Programs, client: tenure.Client) -> None:
     ann = programs.start(recipe("one_leader"), "ann")
     until(lambda: programs.lines("leaders.log"), "the first leader")
     bob = programs.start(recipe("one_leader"), "bob")
     ann.kill()
+    ann.wait()
+    end_holder(client, "scheduler")
     until(lambda: programs.lines("leaders.log")[-1] == "bob", "the next leader")
     eve = programs.start(recipe("one_leader"), "eve")
     bob.send_signal(signal.SIGTERM)
@@ -202,17 +232,18 @@ def test_one_leader(programs: Programs) -> None:
 
 
 def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
-    ann = programs.start(recipe("lead_safely"), "ann")
+    ann = programs.start(recipe("lead_safely"), "ann", role="freezes")
     until(lambda: programs.lines("reports.log"), "the first report")
     ann.send_signal(signal.SIGSTOP)
+    end_holder(client, "report")
     assert programs.run(recipe("lead_safely"), "bob") == ""
-    ann.send_signal(signal.SIGCONT)
-    assert "tenure.Lost: " in ann.communicate(timeout=30)[0]
+    programs.resume(ann)
+    assert "tenure.Lost: " in ann.communicate(timeout=SOON)[0]
     # After SIGTERM, a recipe releases its lock.
-    eve = programs.start(recipe("lead_safely"), "eve")
+    eve = programs.start(recipe("lead_safely"), "eve", role="pauses")
     until(lambda: len(programs.lines("reports.log")) == 3, "the last report")
     eve.send_signal(signal.SIGTERM)
-    assert eve.wait(30) == 128 + signal.SIGTERM
+    assert eve.wait(SOON) == 128 + signal.SIGTERM
     client.lock("report").acquire().release()
     report = client.get("report")
     assert report and report.text == "made by bob"
@@ -220,7 +251,7 @@ def test_lead_safely(programs: Programs, client: tenure.Client) -> None:
 
 def test_last_seat(programs: Programs, client: tenure.Client) -> None:
     client.create_pool("finale", 1)
-    ann = programs.start(recipe("last_seat"), "ann")
+    ann = programs.start(recipe("last_seat"), "ann", role="dies")
     until(lambda: programs.lines("payments.log"), "the first payment")
     ann.kill()
     assert programs.run(recipe("last_seat"), "bob") == ""
@@ -233,7 +264,7 @@ def test_wiki_page(programs: Programs, client: tenure.Client) -> None:
     ann, bob = (programs.start(recipe("wiki_page")) for _ in range(2))
     for program in (ann, bob):
         assert program.stdout and program.stdout.readline() == "Welcome.\n"
-    bob.communicate("Bob was here.", timeout=30)
-    assert "another version" in ann.communicate("Ann was here.", timeout=30)[0]
+    bob.communicate("Bob was here.", timeout=SOON)
+    assert "another version" in ann.communicate("Ann was here.", timeout=SOON)[0]
     page = client.get("wiki/home")
     assert page and page.text == "Welcome. Bob was here."

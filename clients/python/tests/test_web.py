@@ -16,6 +16,7 @@ import pytest
 import tenure
 from conftest import Server
 from django.conf import settings as django_settings
+from patience import SOON
 
 django_settings.configure(
     ROOT_URLCONF=__name__,
@@ -49,7 +50,7 @@ class Shop:
     def pay(self, kind: str) -> Dict[str, Any]:
         self.paid.append(kind)
         self.inside.set()
-        assert self.go_on.wait(30)
+        assert self.go_on.wait(SOON)
         if kind == "bug":
             raise ProviderError("in the middle")
         return {"payment": len(self.paid)}
@@ -366,7 +367,7 @@ def test_a_second_request_is_told_that_the_first_one_runs(pay: Send, shop: Shop)
     shop.go_on.clear()
     first = threading.Thread(target=pay)
     first.start()
-    assert shop.inside.wait(30)
+    assert shop.inside.wait(SOON)
     second = pay()
     shop.go_on.set()
     first.join()

@@ -7,7 +7,8 @@ import { promisify } from "node:util";
 
 import { Client, UnavailableError } from "tenure-client";
 
-import { serve } from "./server.js";
+import { skip, SOON_MS } from "./patience.js";
+import { serve, until } from "./server.js";
 
 const run = promisify(execFile);
 
@@ -17,23 +18,26 @@ test("users, passwords, namespaces and TLS", async () => {
   const secure = new Client({ endpoints: address, tls: { ca } });
   await secure.put("colour", "blue");
   assert.equal((await client.get("colour"))?.value, "blue");
-  const stranger = new Client({ endpoints: `https://${address}`, timeout: "3s" });
-  await assert.rejects(stranger.get("colour"), (error) => {
-    assert(error instanceof UnavailableError);
-    assert.match(error.message, /certificate/);
-    return true;
+  const stranger = new Client({ endpoints: `https://${address}` });
+  let error: unknown;
+  // A server that is too busy for a handshake shows no certificate.
+  await until("a handshake", async () => {
+    const getting = stranger.get("colour");
+    skip(SOON_MS);
+    error = await getting.catch((error: unknown) => error);
+    return !String(error).includes("does not accept connections");
   });
+  assert(error instanceof UnavailableError);
+  assert.match(error.message, /certificate/);
 
   await client.change("namespaces:create", { name: "team" });
   const password = "a long secret";
   await client.change("users:add", { name: "root", password, roles: ["root"] });
   await client.change("access:enable", {});
   await assert.rejects(client.get("colour"), { code: "UNAUTHENTICATED" });
-  // A busy server needs some time to check a password.
-  const timeout = "30s";
-  const wrong = new Client({ endpoints: address, user: "root", password: "wrong", timeout });
+  const wrong = new Client({ endpoints: address, user: "root", password: "wrong" });
   await assert.rejects(wrong.get("colour"), { code: "UNAUTHENTICATED" });
-  const known = new Client({ endpoints: address, user: "root", password, timeout, namespace: "team", tls: { ca } });
+  const known = new Client({ endpoints: address, user: "root", password, namespace: "team", tls: { ca } });
   assert.equal(await known.get("colour"), undefined);
   await known.lock("jobs/nightly", (held) => known.put("colour", "green", { requireLock: held }));
 
@@ -42,7 +46,7 @@ test("users, passwords, namespaces and TLS", async () => {
   const permission = { kind: "locks", prefix: "jobs/", write: true, namespace: "team" };
   await known.change("roles:grant", { name: "locker", permission });
   await known.change("users:add", { name: "ann", password, roles: ["locker"] });
-  const ann = new Client({ endpoints: address, user: "ann", password, timeout, namespace: "team" });
+  const ann = new Client({ endpoints: address, user: "ann", password, namespace: "team" });
   await ann.lock("jobs/nightly", { wait: "5s" }, (held) => held.check());
   await ann.lock("jobs/nightly", async (held) => {
     await assert.rejects(ann.put("colour", "red", { requireLock: held }), { code: "DENIED" });

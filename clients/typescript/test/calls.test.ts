@@ -7,14 +7,15 @@ import { describe, test } from "node:test";
 
 import { Client, ConflictError, InvalidError, RefusedError, UnavailableError, UnknownError } from "tenure-client";
 
-import { serve, took, until, Way } from "./server.js";
+import { LONG_MS, skip, SOON_MS } from "./patience.js";
+import { block, nowhere, serve, soon, until, Way } from "./server.js";
 
 const { client, address } = await serve();
 
 describe("calls", { concurrency: true }, () => {
   test("a change whose answers are lost happens once", async () => {
     const way = await Way.to(address);
-    const unlucky = new Client({ endpoints: way.address, timeout: "20s" });
+    const unlucky = new Client({ endpoints: way.address });
     way.losesAnswers = true;
     const adding = unlucky.counter("lost").add(1);
     await until("it has happened", async () => (await client.counter("lost").get()) === 1);
@@ -23,56 +24,29 @@ describe("calls", { concurrency: true }, () => {
     assert.equal(await client.counter("lost").get(), 1);
   });
 
-  test("a change is unknown if it was never answered, and unavailable if it was never sent", async () => {
-    const way = await Way.to(address);
-    const unlucky = new Client({ endpoints: way.address, timeout: "1s" });
-    way.isFrozen = true;
-    await assert.rejects(unlucky.put("unknown", "1"), UnknownError);
-    // A read changes nothing, so its outcome cannot be unknown.
-    await assert.rejects(unlucky.get("unknown"), UnavailableError);
-    way.close();
-    await assert.rejects(unlucky.put("unavailable", "1"), (error) => {
-      assert(error instanceof UnavailableError);
-      assert.match(error.message, /^put was not carried out: .*ECONNREFUSED/);
-      return true;
-    });
-  });
-
   test("if a server is silent, the next one is used", async () => {
     const way = await Way.to(address);
     way.isFrozen = true;
-    const either = new Client({ endpoints: [way.address, address], timeout: "6s" });
-    assert((await took(() => either.put("either", "1"))) < 5900);
-    way.requests = 0;
+    // Each try gets a third of the timeout.
+    const either = new Client({ endpoints: [way.address, address], timeout: "18s" });
+    await either.put("either", "1");
+    const before = way.count();
     await either.put("either", "2");
-    assert.equal(way.requests, 0, "the next call goes to the server that answered");
+    assert.equal(way.count(), before, "the next call goes to the server that answered");
   });
 
   test("a call can be aborted, even before it begins", async () => {
     const stop = new AbortController();
     const { resume } = await client.read<any>("watch:poll", { key: "none" });
-    const polling = client.read("watch:poll", { key: "none", resume, wait_ms: 20_000 }, { signal: stop.signal });
-    setTimeout(() => stop.abort(new Error("enough")), 100);
-    await assert.rejects(polling, /enough/);
+    const way = await Way.to(address);
+    way.isFrozen = true;
+    const poll = { key: "none", resume, wait_ms: LONG_MS };
+    const polling = new Client({ endpoints: way.address }).read("watch:poll", poll, { signal: stop.signal });
+    await until("it is sent", () => way.count());
+    stop.abort(new Error("enough"));
+    await assert.rejects(soon("the abort", polling), /enough/);
     await assert.rejects(client.put("aborted", "1", { signal: stop.signal }), /enough/);
     assert.equal(await client.get("aborted"), undefined);
-  });
-
-  test("an answer that is not from a member does not count", async () => {
-    const proxy = http.createServer((_, response) => response.end('{"status": "maintenance"}'));
-    await new Promise<void>((ready) => proxy.listen(0, "127.0.0.1", ready));
-    const { port } = proxy.address() as AddressInfo;
-    const unlucky = new Client({ endpoints: `127.0.0.1:${port}`, timeout: "1s" });
-    await assert.rejects(unlucky.delete("a"), UnknownError);
-    await assert.rejects(unlucky.get("a"), UnavailableError);
-    unlucky.close();
-    proxy.close();
-  });
-
-  test("a value that is far too large is refused, and does not end the process", async () => {
-    // The server answers and disconnects while the client is still sending.
-    await assert.rejects(client.put("large", "x".repeat(80e6)), { code: "TOO_LARGE" });
-    assert.equal(await client.get("large"), undefined);
   });
 
   test("a client that is closed makes no more calls", async () => {
@@ -168,4 +142,56 @@ describe("calls", { concurrency: true }, () => {
     assert.throws(() => new Client({ user: "ann" }), /password: user "ann" needs one/);
     assert.throws(() => new Client({ endpoints: "a:1", tls: { ca: "/no/such/file" } }), /tls: .*cannot be read/);
   });
+});
+
+test("a change is unknown if it was never answered, and unavailable if it was never sent", async () => {
+  const way = await Way.to(address);
+  const unlucky = new Client({ endpoints: way.address });
+  way.isFrozen = true;
+  const unanswered = async (call: string, calling: Promise<unknown>) => {
+    await until("it is sent", () => way.count(call));
+    skip(SOON_MS);
+    way.cut();
+    await calling;
+  };
+  await assert.rejects(unanswered("kv:put", unlucky.put("unknown", "1")), UnknownError);
+  // A read changes nothing, so its outcome cannot be unknown.
+  await assert.rejects(unanswered("kv:get", unlucky.get("unknown")), UnavailableError);
+  const putting = new Client({ endpoints: nowhere }).put("unavailable", "1");
+  skip(SOON_MS);
+  await assert.rejects(putting, (error) => {
+    assert(error instanceof UnavailableError);
+    assert.match(error.message, /^put was not carried out: .*ECONNREFUSED/);
+    return true;
+  });
+});
+
+test("an answer that is not from a member does not count", async () => {
+  const proxy = http.createServer((_, response) => {
+    skip(SOON_MS / 2);
+    response.end('{"status": "maintenance"}');
+  });
+  await new Promise<void>((ready) => proxy.listen(0, "127.0.0.1", ready));
+  const { port } = proxy.address() as AddressInfo;
+  const unlucky = new Client({ endpoints: `127.0.0.1:${port}` });
+  await assert.rejects(unlucky.delete("a"), UnknownError);
+  await assert.rejects(unlucky.get("a"), UnavailableError);
+  unlucky.close();
+  proxy.close();
+});
+
+test("a process that was busy while it connected keeps the connection", async () => {
+  const way = await Way.to(address);
+  const reading = new Client({ endpoints: way.address }).read("status", {});
+  await new Promise((connecting) => process.nextTick(connecting));
+  // Longer than a server may take to accept a connection. Timers run next.
+  await new Promise((ended) => setImmediate(() => ended(block(1100))));
+  await reading;
+  assert.equal(way.connections, 1);
+});
+
+test("a value that is far too large is refused, and does not end the process", async () => {
+  // The server answers and disconnects while the client is still sending.
+  await assert.rejects(client.put("large", "x".repeat(80e6)), { code: "TOO_LARGE" });
+  assert.equal(await client.get("large"), undefined);
 });

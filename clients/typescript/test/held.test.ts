@@ -1,19 +1,19 @@
 // Locks, leaders and sessions.
 
 import assert from "node:assert/strict";
-import { spawn } from "node:child_process";
-import { once } from "node:events";
 import http from "node:http";
 import type { AddressInfo } from "node:net";
-import os from "node:os";
-import { describe, mock, test } from "node:test";
+import { describe, test } from "node:test";
 
 import { Client, FencedError, type Held, HeldError, InvalidError, LostError } from "tenure-client";
 
-import { own, serve, took, until, Way } from "./server.js";
+import { LONG, LONG_MS, RENEWAL_MS, skip } from "./patience.js";
+import { block, nowhere, Program, type Role, serve, soon, until, Way } from "./server.js";
 
 const { client, address } = await serve();
-const sleep = (ms: number) => new Promise((next) => setTimeout(next, ms));
+const waiters = async (name: string) => Number((await client.read<any>("locks:get", { name })).lock.waiter_count);
+const start = (text: string, role: Role, endpoints: string) =>
+  new Program(["--input-type=module", "--eval", text], role, { TENURE_ENDPOINTS: endpoints });
 
 describe("locks", { concurrency: true }, () => {
   test("if another caller holds it, the work never runs, and the error names the holder", async () => {
@@ -30,7 +30,7 @@ describe("locks", { concurrency: true }, () => {
   });
 
   test("a write that requires a lost lock is refused", async () => {
-    const session = await client.session({ ttl: "30s" });
+    const session = await client.session({ ttl: LONG });
     const first = await client.lock("report", { session });
     await client.put("report", "first", { requireLock: first });
     // An operator takes it away, and the holder has not detected this yet.
@@ -45,7 +45,7 @@ describe("locks", { concurrency: true }, () => {
   });
 
   test("errors name the method that was called", async () => {
-    const away = new Client({ endpoints: "127.0.0.1:1", timeout: "100ms" });
+    const away = new Client({ endpoints: nowhere, timeout: "100ms" });
     await assert.rejects(away.lock("away"), /^UnavailableError: lock was not carried out/);
     await assert.rejects(away.change("counters:add", { name: "a" }), /counters:add was not carried out/);
   });
@@ -53,7 +53,7 @@ describe("locks", { concurrency: true }, () => {
   test("a holder that was cut off does not release the lock of the next one", async () => {
     const way = await Way.to(address);
     const cut = new Client({ endpoints: way.address });
-    const outlived = cut.lock("outlived", { ttl: "4s" }, async (held) => {
+    const outlived = cut.lock("outlived", { ttl: "2s" }, async (held) => {
       way.isFrozen = true;
       const next = await client.lock("outlived", { wait: Infinity });
       assert(held.isLost);
@@ -66,28 +66,13 @@ describe("locks", { concurrency: true }, () => {
     await assert.rejects(client.lock("outlived"), HeldError);
   });
 
-  test("a lock is renewed while it waits", async () => {
-    const first = await client.lock("renewed");
-    const waiting = client.lock("renewed", { ttl: "2s", wait: "10s" });
-    await sleep(6000);
-    await first.release();
-    const held = await waiting;
-    held.check();
-    const { session } = await client.read<any>("sessions:get", { id: held.session.id });
-    assert(Number(session.remaining_ms) > 1000, session.remaining_ms);
-    await held.release();
-  });
-
   test("an aborted caller leaves the queue, and its lock is still released", async () => {
     const stop = new AbortController();
     const session = await client.session();
     const held = await client.lock("aborted", { session, signal: stop.signal });
     const waiting = client.lock("aborted", { wait: Infinity, session, signal: stop.signal });
     const next = client.lock("aborted", { wait: Infinity });
-    await until(
-      "two wait",
-      async () => (await client.read<any>("locks:get", { name: "aborted" })).lock.waiter_count === "2",
-    );
+    await until("two wait", async () => (await waiters("aborted")) === 2);
     stop.abort(new Error("enough"));
     await assert.rejects(waiting, /enough/);
     assert(held.signal.aborted && !held.isLost);
@@ -150,28 +135,23 @@ describe("locks", { concurrency: true }, () => {
     const patient = new Client({ endpoints: way.address });
     const first = await client.lock("long");
     const order: string[] = [];
+    const began = performance.now();
     const waiting = patient.lock("long", { wait: Infinity }, () => order.push("patient"));
-    const queue = async () => (await client.read<any>("locks:get", { name: "long" })).lock.waiter_count;
-    await until("it waits", async () => (await queue()) === "1");
+    await until("it waits", async () => (await waiters("long")) === 1);
     const behind = client.lock("long", { wait: Infinity }, () => order.push("behind"));
-    await until("another one waits behind it", async () => (await queue()) === "2");
+    await until("another one waits behind it", async () => (await waiters("long")) === 2);
     for (let times = 0; times < 4; times++) {
+      const before = way.count("locks:acquire");
       way.cut();
-      await sleep(300);
+      await until("it is repeated", () => way.count("locks:acquire") > before);
+      assert.equal(await waiters("long"), 2);
     }
-    // Each interrupted call is repeated once, and there are a few renewals.
-    assert(way.requests < 20, `${way.requests} requests`);
     await first.release();
     await Promise.all([waiting, behind]);
     assert.deepEqual(order, ["patient", "behind"]);
-  });
-
-  test("a session that an operator ends is lost with the next renewal", async () => {
-    const held = await client.lock("ended", { ttl: "4s" });
-    await client.change("sessions:end", { id: held.session.id });
-    await until("it is lost", () => held.isLost);
-    assert.throws(() => held.check(), LostError);
-    await assert.rejects(held.release(), LostError);
+    // Each interrupted call is repeated once, and a wait takes a new call every 20 s.
+    const calls = way.count("locks:acquire");
+    assert(calls <= 5 + (performance.now() - began) / 20_000, `${calls} calls`);
   });
 
   test("a malformed answer renews nothing, and does not end the process", async () => {
@@ -183,41 +163,12 @@ describe("locks", { concurrency: true }, () => {
     odd.close();
     odd.closeAllConnections();
   });
-
-  test("a lock that an operator takes away is lost with the next renewal, but its session is not", async () => {
-    const session = await client.session({ ttl: "4s" });
-    const ours = (name: string, options = {}) => client.lock(name, { ...options, session });
-    // Two readers under one session have different tokens.
-    const kept = [await ours("kept"), await ours("read", { shared: true }), await ours("read", { shared: true })];
-    const lock = await ours("forced");
-    const lead = await client.leader("deposed", { session });
-    const working = client.lock("working", { ttl: "4s" }, async (held) => {
-      await client.change("locks:force-release", { name: "working", expected_token: held.token, reason: "test" });
-      await new Promise((end) => held.signal.addEventListener("abort", end));
-    });
-    for (const { name, token } of [lock, lead]) {
-      await client.change("locks:force-release", { name, expected_token: token, reason: "test" });
-    }
-    const again = await ours("forced");
-    await until("both are lost", () => lock.signal.aborted && lead.signal.aborted, 4000);
-    for (const held of [lock, lead]) {
-      assert.throws(() => held.check(), /`(forced|deposed)` is lost: it was taken away/);
-      await assert.rejects(held.release(), LostError);
-    }
-    await assert.rejects(working, LostError);
-    await sleep(2000);
-    for (const held of [...kept, again]) {
-      held.check();
-      await held.release();
-    }
-    await session.end();
-  });
 });
 
 describe("leaders", { concurrency: true }, () => {
   test("one leads, the others wait, and its value can be read", async () => {
     const stop = new AbortController();
-    const ann = await client.leader("scheduler", { value: "ann:8080", signal: stop.signal });
+    const ann = await client.leader("scheduler", { value: "ann:8080", ttl: LONG, signal: stop.signal });
     const bob = client.leader("scheduler", { value: "bob:8080" });
     assert.deepEqual(await client.whoLeads("scheduler"), { value: "ann:8080", token: ann.token });
     assert.equal(await client.whoLeads("nothing"), undefined);
@@ -225,8 +176,7 @@ describe("leaders", { concurrency: true }, () => {
     // It releases the lock even if its signal is aborted.
     stop.abort();
     await ann.release();
-    assert((await took(() => bob)) < 1000);
-    assert((await bob).token > ann.token);
+    assert((await soon("bob leads", bob)).token > ann.token);
     assert.equal((await client.whoLeads("scheduler"))?.value, "bob:8080");
     await (await bob).release();
   });
@@ -246,92 +196,144 @@ describe("leaders", { concurrency: true }, () => {
     assert.equal((await client.get("page"))?.value, "second");
     await (await bob).release();
   });
-
-  test("a leader should yield if a caller with a higher priority waits", async () => {
-    const lead = await client.leader("important", { ttl: "1s" });
-    const next = client.leader("important", { priority: 5 });
-    await until("it should yield", () => lead.shouldYield);
-    await lead.release();
-    await (await next).release();
-  });
 });
 
 test("a process lives as long as it leads, and steps down after SIGTERM", async () => {
-  const program = `
+  const text = `
     import { Client, stopSignal } from "tenure-client";
     await new Client().leader("alive", { signal: stopSignal() }, async ({ signal }) => {
-      console.log("leads");
+      // This timer only runs if something else keeps the process alive.
+      setTimeout(() => console.log("leads"), 50).unref();
       await new Promise((end) => signal.addEventListener("abort", end));
     });
     console.log("has ended");`;
-  const env = { ...process.env, TENURE_ENDPOINTS: address };
-  const child = own(spawn(process.execPath, ["--input-type=module", "--eval", program], { env }));
-  let out = "";
-  child.stdout.on("data", (text) => (out += text));
-  await until("it leads", () => out.includes("leads"));
-  await sleep(1000);
-  child.kill("SIGTERM");
-  const [code] = await once(child, "exit");
-  assert.deepEqual([code, out], [0, "leads\nhas ended\n"]);
-  await (await client.leader("alive", { wait: "1s" })).release();
+  const program = start(text, "survives", address);
+  await program.says("leads");
+  program.kill("SIGTERM");
+  assert.deepEqual([await program.ended, program.out], [0, "leads\nhas ended\n"]);
+  await (await client.leader("alive", { wait: 0 })).release();
 });
 
 test("a process that is stopped does not wait for a server", async () => {
-  const program = `
+  // Waiting for the timeout counts as hanging.
+  const text = `
     import { Client, stopSignal } from "tenure-client";
     const stop = stopSignal();
-    await new Client().lock("left", () => new Promise((end) => {
+    await new Client({ timeout: "5m" }).lock("left", { ttl: "10m" }, () => new Promise((end) => {
       stop.addEventListener("abort", end);
       console.log("held");
     }));`;
   const way = await Way.to(address);
-  const env = { ...process.env, TENURE_ENDPOINTS: way.address };
-  const child = own(spawn(process.execPath, ["--input-type=module", "--eval", program], { env }));
-  await once(child.stdout, "data");
+  const program = start(text, "impatient", way.address);
+  await program.says("held");
   way.isFrozen = true;
-  child.kill("SIGTERM");
-  // Any other call may take 5 s. The rest is for a busy machine.
-  assert((await took(() => once(child, "exit"))) < 3000);
-});
-
-test("after a suspension, the first check detects that the deadline has passed", async () => {
-  const held = await client.lock("slept", { ttl: "15s" });
-  held.check();
-  const awake = os.uptime();
-  const clock = mock.method(os, "uptime", () => awake + 60);
-  assert.throws(() => held.check(), LostError);
-  await assert.rejects(client.put("slept", "late", { requireLock: held }), LostError);
-  clock.mock.restore();
-  // It stays lost, whatever the clock says.
-  assert(held.isLost);
+  program.kill("SIGTERM");
+  assert.equal(await program.ended, 0, program.out);
 });
 
 test("a busy process detects that its deadline has passed before any timer runs", async () => {
   const held = await client.lock("computes", { ttl: "1s" });
-  const end = performance.now() + 1500;
-  while (performance.now() < end);
+  // The server may grant a longer TTL.
+  const granted = await client.change<any>("sessions:create", { ttl_ms: 1000 });
+  block(Number(granted.ttl_ms));
   assert.throws(() => held.check(), LostError);
 });
 
+test("after a suspension, the first check detects that the deadline has passed", async () => {
+  const held = await client.lock("slept", { ttl: LONG });
+  held.check();
+  skip(LONG_MS);
+  assert.throws(() => held.check(), LostError);
+  await assert.rejects(client.put("slept", "late", { requireLock: held }), LostError);
+  assert(held.isLost);
+});
+
+test("a lock is renewed while it waits", async () => {
+  const way = await Way.to(address);
+  const first = await client.lock("renewed", { ttl: { ms: 3 * LONG_MS } });
+  const waiting = new Client({ endpoints: way.address }).lock("renewed", { ttl: LONG, wait: "1h" });
+  await until("it waits", () => waiters("renewed"));
+  await way.outlast("sessions:renew");
+  await first.release();
+  const held = await waiting;
+  held.check();
+  await held.release();
+});
+
 test("renewals do not wait behind other calls", async () => {
-  const busy = new Client({ endpoints: address });
-  const held = await busy.lock("busy", { ttl: "15s" });
+  const way = await Way.to(address);
+  const busy = new Client({ endpoints: way.address, timeout: "5m" });
+  const held = await busy.lock("busy", { ttl: LONG });
+  // These get no answer, and so keep their connections. Calls without a wait have 64.
+  way.drops = (request) => /watch:poll|locks:acquire/.test(request);
   const stop = new AbortController();
   const { signal } = stop;
-  const { resume } = await busy.read<any>("watch:poll", { key: "none" });
-  const poll = { key: "none", resume, wait_ms: 20_000 };
-  const polls = Array.from({ length: 70 }, () => busy.read("watch:poll", poll, { signal }));
+  const polls = Array.from({ length: 70 }, () => busy.read("watch:poll", { key: "none" }, { signal }));
   const waits = Array.from({ length: 30 }, () => busy.lock("busy", { wait: Infinity, signal, session: held.session }));
   const settled = Promise.allSettled([...polls, ...waits]);
-  let before = Infinity;
-  await until("it is renewed", async () => {
-    const left = Number((await client.read<any>("locks:get", { name: "busy" })).lock.holders[0].remaining_ms);
-    const isRenewed = left > before + 1000;
-    before = left;
-    return isRenewed;
-  });
+  await until("they are sent", () => way.count("watch:poll") >= 64 && way.count("locks:acquire") >= 30);
+  await way.outlast("sessions:renew");
   held.check();
   stop.abort(new Error("enough"));
   await settled;
   await held.release();
+});
+
+/** Makes the next renewal due, and drops all later ones. */
+function renewOnce(way: Way): void {
+  let renewals = 0;
+  way.drops = (request) => request.includes("sessions:renew") && ++renewals > 1;
+  skip(RENEWAL_MS);
+}
+
+test("a session that an operator ends is lost with the next renewal", async () => {
+  const way = await Way.to(address);
+  const held = await new Client({ endpoints: way.address }).lock("ended", { ttl: LONG });
+  await client.change("sessions:end", { id: held.session.id });
+  renewOnce(way);
+  await until("it is lost", () => held.isLost);
+  assert.throws(() => held.check(), LostError);
+  await assert.rejects(held.release(), LostError);
+});
+
+test("a lock that an operator takes away is lost with the next renewal, but its session is not", async () => {
+  const way = await Way.to(address);
+  const holder = new Client({ endpoints: way.address });
+  const session = await holder.session({ ttl: LONG });
+  const ours = (name: string, options = {}) => holder.lock(name, { ...options, session });
+  const force = ({ name, token }: Held) =>
+    client.change("locks:force-release", { name, expected_token: token, reason: "test" });
+  // Two readers under one session have different tokens.
+  const kept = [await ours("kept"), await ours("read", { shared: true }), await ours("read", { shared: true })];
+  const lock = await ours("forced");
+  const lead = await holder.leader("deposed", { session });
+  for (const held of [lock, lead]) await force(held);
+  const again = await ours("forced");
+  const working = client.lock("working", { ttl: LONG }, async (held) => {
+    await force(held);
+    renewOnce(way);
+    await until("it is aborted", () => held.signal.aborted);
+  });
+  await assert.rejects(working, LostError);
+  await until("both are lost", () => lock.signal.aborted && lead.signal.aborted);
+  for (const held of [lock, lead]) {
+    assert.throws(() => held.check(), /`(forced|deposed)` is lost: it was taken away/);
+    await assert.rejects(held.release(), LostError);
+  }
+  // The same renewal has checked the other locks.
+  for (const held of [...kept, again]) {
+    held.check();
+    await held.release();
+  }
+  await session.end();
+});
+
+test("a leader should yield if a caller with a higher priority waits", async () => {
+  const lead = await client.leader("important", { ttl: LONG });
+  const next = client.leader("important", { ttl: LONG, priority: 5 });
+  await until("it waits", () => waiters("important"));
+  skip(RENEWAL_MS);
+  await until("it should yield", () => lead.shouldYield);
+  await lead.release();
+  await (await next).release();
 });

@@ -6,7 +6,8 @@ import { setTimeout as sleep } from "node:timers/promises";
 
 import { Client, InFlightError, type Job, JobError, LostError, NeedsReconcileError, UnknownError } from "tenure-client";
 
-import { serve, took, until, Way } from "./server.js";
+import { LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
+import { block, serve, soon, until, Way } from "./server.js";
 
 const { client, address } = await serve();
 
@@ -22,11 +23,11 @@ describe("workers", { concurrency: true }, () => {
     const [done, stop]: [number[], AbortController] = [[], new AbortController()];
     const working = client.worker("mails", { concurrency: 3, signal: stop.signal }, async (job) => {
       done.push(job.json().to);
-      if (done.length === 10) setTimeout(() => stop.abort(), 300);
     });
+    for (const id of ids) await until("it is done", async () => (await jobOf(id)).state === "done");
+    stop.abort();
     assert.deepEqual(await working, { done: 10, failed: 0, lost: 0, released: 0 });
     assert.deepEqual(done.sort(), [0, 1, 2, 3, 4, 5, 6, 7, 8, 9]);
-    for (const id of ids) assert.equal((await jobOf(id)).state, "done");
   });
 
   test("a job whose handler throws is retried, unless the handler forbids it", async () => {
@@ -61,29 +62,12 @@ describe("workers", { concurrency: true }, () => {
     }
   });
 
-  test("a long job is extended, and its handler can be cancelled", async () => {
-    const id = await client.enqueue("long", "");
-    const stop = new AbortController();
-    const working = client.worker("long", { visibility: "2s", signal: stop.signal }, async (job) => {
-      await sleep(4000);
-      job.check();
-      await job.progress("half");
-      assert.equal((await jobOf(id)).progress, "half");
-      await client.change("queues:cancel", { id });
-      await sleep(20_000, undefined, { signal: job.signal });
-    });
-    await until(
-      "it was cancelled",
-      async () => (await jobOf(id)).reason === "cancelled" || (await jobOf(id)).state === "cancelled",
-    );
-    stop.abort();
-    await working;
-  });
-
   test("a worker that stops while it receives leaves the next job to others, with all attempts", async () => {
     await client.change("queues:configure", { queue: "leaving", settings: {} });
     const stop = new AbortController();
-    const stopping = client.worker("leaving", { signal: stop.signal }, () => assert.fail("it had stopped"));
+    // If this worker kept the job, the next one would wait for the whole visibility.
+    const options = { signal: stop.signal, visibility: LONG };
+    const stopping = client.worker("leaving", options, () => assert.fail("it had stopped"));
     await until("it waits", async () => {
       return (await client.read<any>("queues:get", { name: "leaving" })).queue.receivers === "1";
     });
@@ -94,7 +78,7 @@ describe("workers", { concurrency: true }, () => {
       assert.equal(job.attempt, 1);
       next.abort();
     });
-    assert((await took(() => working)) < 1000);
+    await soon("the next worker gets it", working);
     await stopping;
     assert.equal((await jobOf(id)).state, "done");
   });
@@ -102,9 +86,11 @@ describe("workers", { concurrency: true }, () => {
   test("a worker that stops lets the job that runs end, and it never runs again", async () => {
     const id = await client.enqueue("ending", "");
     const stop = new AbortController();
-    const working = client.worker("ending", { signal: stop.signal }, async () => {
+    const working = client.worker("ending", { signal: stop.signal }, async (job) => {
       stop.abort();
-      await sleep(2000);
+      // Meanwhile the worker has time to give up its job, which would fail this.
+      for (const text of ["begun", "half"]) await job.progress(text);
+      job.signal.throwIfAborted();
     });
     assert.equal((await working).done, 1);
     const { state, attempt } = await jobOf(id);
@@ -116,7 +102,7 @@ describe("workers", { concurrency: true }, () => {
     const stop = new AbortController();
     const working = client.worker("grace", { signal: stop.signal, grace: "100ms" }, async (job) => {
       stop.abort();
-      await sleep(60_000, undefined, { signal: job.signal });
+      await sleep(LONG_MS, undefined, { signal: job.signal });
     });
     assert.equal((await working).released, 1);
     assert.equal((await jobOf(id)).state, "ready");
@@ -127,7 +113,7 @@ describe("workers", { concurrency: true }, () => {
     const cut = new Client({ endpoints: way.address });
     const id = await client.enqueue("outage", "");
     const stop = new AbortController();
-    const working = cut.worker("outage", { signal: stop.signal, visibility: "20s" }, (job) => {
+    const working = cut.worker("outage", { signal: stop.signal, visibility: LONG }, (job) => {
       if (job.id !== id) return;
       way.losesAnswers = true;
       way.cut();
@@ -179,9 +165,8 @@ test("a handler that computes past its deadline detects this at its next call", 
   await client.enqueue("computing", "");
   const stop = new AbortController();
   let thrown: unknown;
-  const working = client.worker("computing", { visibility: "6s", signal: stop.signal }, async (job) => {
-    // No timer runs during this time, as in a long computation.
-    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 8_000);
+  const working = client.worker("computing", { visibility: "1s", signal: stop.signal }, async (job) => {
+    block(1000);
     stop.abort();
     await job.progress("done").catch((error: unknown) => (thrown = error));
     job.check();
@@ -201,7 +186,7 @@ describe("once", { concurrency: true }, () => {
         client.once(welcome, () => assert.fail("twice")),
         InFlightError,
       );
-      second = client.once("user=42,type=welcome", { wait: "20s" }, () => assert.fail("twice"));
+      second = client.once("user=42,type=welcome", { wait: "1m" }, () => assert.fail("twice"));
       return { message: 55 };
     });
     assert.deepEqual(await first, { ran: true, result: { message: 55 } });
@@ -240,17 +225,6 @@ describe("once", { concurrency: true }, () => {
     assert.equal(record.retention_ms, "3155760000000");
   });
 
-  test("long work keeps its attempt, which is lost once another one may begin", async () => {
-    const long = client.once("long=1", { ttl: "2s" }, async (attempt) => {
-      await sleep(4000);
-      attempt.check();
-      await client.change("idempotency:delete", { key: "long=1", reason: "test" });
-      await sleep(20_000, undefined, { signal: attempt.signal });
-    });
-    await assert.rejects(long, { name: "AbortError" });
-    assert.equal((await client.once("long=1", ({ number }) => number)).result, 1);
-  });
-
   test("after a failure, the next caller tries again", async () => {
     await assert.rejects(
       client.once("try=1", () => Promise.reject(new Error("no route"))),
@@ -264,31 +238,14 @@ describe("once", { concurrency: true }, () => {
       throw new Error("the payment has failed", { cause: new UnknownError("put", "no answer") });
     };
     await assert.rejects(client.once("pay=1", pay), /the payment has failed/);
-    await assert.rejects(client.once("pay=1", { wait: "20s" }, () => assert.fail("twice")), NeedsReconcileError);
+    await assert.rejects(client.once("pay=1", { wait: "1m" }, () => assert.fail("twice")), NeedsReconcileError);
     const stop = new AbortController();
     const isCutOff = () => {
       stop.abort();
       stop.signal.throwIfAborted();
     };
     await assert.rejects(client.once("pay=2", { signal: stop.signal }, isCutOff), { name: "AbortError" });
-    await assert.rejects(client.once("pay=2", { wait: "20s" }, () => assert.fail("twice")), NeedsReconcileError);
-  });
-
-  test("if the answer that grants an attempt is lost, the next caller can begin", async () => {
-    const way = await Way.to(address);
-    const deaf = new Client({ endpoints: way.address, timeout: "2s" });
-    const stop = new AbortController();
-    for (const [key, signal, error] of [
-      ["unheard=lost", undefined, UnknownError],
-      ["unheard=aborted", stop.signal, /enough/],
-    ] as const) {
-      way.losesAnswers = true;
-      const beginning = deaf.once(key, { signal }, () => assert.fail("it was not granted"));
-      if (signal) setTimeout(() => stop.abort(new Error("enough")), 500);
-      await assert.rejects(beginning, error);
-      way.losesAnswers = false;
-      assert((await client.once(key, { wait: "20s" }, () => "done")).ran);
-    }
+    await assert.rejects(client.once("pay=2", { wait: "1m" }, () => assert.fail("twice")), NeedsReconcileError);
   });
 
   test("after a death, the next caller is refused, skips the work or repeats it", async () => {
@@ -306,4 +263,62 @@ describe("once", { concurrency: true }, () => {
       else assert.equal((await next).ran, outcome);
     }
   });
+});
+
+test("a long job is extended, and its handler can be cancelled", async () => {
+  const way = await Way.to(address);
+  const id = await client.enqueue("long", "");
+  const stop = new AbortController();
+  let received: Job | undefined;
+  const options = { visibility: LONG, signal: stop.signal };
+  const working = new Client({ endpoints: way.address }).worker("long", options, async (job) => {
+    received = job;
+    await sleep(LONG_MS, undefined, { signal: job.signal });
+  });
+  try {
+    await until("it runs", () => received);
+    const job = received as Job;
+    await way.outlast("queues:heartbeat");
+    job.check();
+    await job.progress("half");
+    assert.equal((await jobOf(id)).progress, "half");
+    await client.change("queues:cancel", { id });
+    skip(RENEWAL_MS);
+    await until("the handler is stopped", () => job.signal.aborted);
+  } finally {
+    stop.abort();
+    await working;
+  }
+  assert.equal((await jobOf(id)).state, "cancelled");
+});
+
+test("long work keeps its attempt, which is lost once another one may begin", async () => {
+  const way = await Way.to(address);
+  const long = new Client({ endpoints: way.address }).once("long=1", { ttl: LONG }, async (attempt) => {
+    await way.outlast("idempotency:heartbeat");
+    attempt.check();
+    await client.change("idempotency:delete", { key: "long=1", reason: "test" });
+    skip(RENEWAL_MS);
+    await sleep(SOON_MS, undefined, { signal: attempt.signal });
+  });
+  await assert.rejects(long, { name: "AbortError" });
+  assert.equal((await client.once("long=1", ({ number }) => number)).result, 1);
+});
+
+test("if the answer that grants an attempt is lost, the next caller can begin", async () => {
+  const way = await Way.to(address);
+  const deaf = new Client({ endpoints: way.address });
+  const stop = new AbortController();
+  for (const [key, giveUp, error] of [
+    ["unheard=lost", () => skip(SOON_MS), UnknownError],
+    ["unheard=aborted", () => stop.abort(new Error("enough")), /enough/],
+  ] as const) {
+    way.losesAnswers = true;
+    const beginning = deaf.once(key, { ttl: LONG, signal: stop.signal }, () => assert.fail("it was not granted"));
+    await until("the server has granted it", () => client.read("idempotency:get", { key }).catch(() => false));
+    giveUp();
+    await assert.rejects(beginning, error);
+    way.losesAnswers = false;
+    assert((await client.once(key, { wait: "1m" }, () => "done")).ran);
+  }
 });

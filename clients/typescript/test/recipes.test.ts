@@ -1,17 +1,17 @@
-// The recipes run exactly as shown, and are killed, frozen and stopped in the middle.
+// The recipes are killed, frozen and stopped in the middle. `program.ts` controls their time.
 
 import assert from "node:assert/strict";
-import { type ChildProcess, execFile, spawn } from "node:child_process";
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
 import { chownSync, existsSync, mkdtempSync, readdirSync, readFileSync, rmSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 
 import pg from "pg";
 
-import { freePort, own, serve, took, until, Way } from "./server.js";
+import { nowhere, Program, reservePort, type Role, serve, soon, until, Way } from "./server.js";
 
 const run = promisify(execFile);
 const { client, address } = await serve();
@@ -19,29 +19,19 @@ const recipes = join(import.meta.dirname, "../../recipes");
 const folder = mkdtempSync(join(tmpdir(), "tenure-recipes-"));
 after(() => rmSync(folder, { recursive: true }));
 
-class Program {
-  out = "";
-  readonly #process: ChildProcess;
-  readonly ended: Promise<number | null>;
+const start = (recipe: string, role: Role, name = "", env = {}) =>
+  new Program([join(recipes, `${recipe}.js`), name, "hello"], role, { TENURE_ENDPOINTS: address, ...env }, folder);
 
-  constructor(recipe: string, name = "", port = "", endpoints = address) {
-    const env = { ...process.env, TENURE_ENDPOINTS: endpoints, PORT: port };
-    const command = [join(recipes, `${recipe}.js`), name, "hello"];
-    this.#process = own(spawn(process.execPath, command, { cwd: folder, env }));
-    for (const stream of [this.#process.stdout, this.#process.stderr]) {
-      stream?.on("data", (text) => (this.out += text));
-    }
-    this.ended = new Promise((ended) => this.#process.once("exit", ended));
-  }
+const lockOf = async (name: string) => (await client.read<any>("locks:get", { name })).lock;
 
-  kill(signal: NodeJS.Signals): void {
-    this.#process.kill(signal);
-  }
-
-  says(text: string): Promise<void> {
-    return until(`"${text}" in: ${this.out}`, () => this.out.includes(text));
-  }
+/** Freezes the holder of a lock during its pause, and ends its session in place of its TTL. */
+async function freeze(program: Program, lock: string): Promise<void> {
+  await program.says("paused");
+  program.kill("SIGSTOP");
+  await client.change("sessions:end", { id: (await lockOf(lock)).holders[0].session });
 }
+
+const shortenBackoff = (queue: string) => client.change("queues:configure", { queue, settings: { backoff_first_ms: 10 } });
 
 const lines = (file: string): string[] => {
   try {
@@ -53,15 +43,18 @@ const lines = (file: string): string[] => {
 };
 
 const versions = "/usr/lib/postgresql";
-const hasPostgres = existsSync(versions);
 
 let postgres: Promise<(sql: string) => Promise<unknown>> | undefined;
+// Two tests use it, so it must not end with the test that has started it.
+let stopPostgres = async () => {};
+after(() => stopPostgres());
 
 /** Runs a query with the PostgreSQL of these tests, and returns one value. */
 const ask = async (sql: string) => (await (postgres ??= startPostgres()))(sql);
 
-/** Starts it with our functions. This process and its children find it through their environment. */
+/** Starts it with our functions. This process and its children find it by their environment. */
 async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
+  assert(existsSync(versions), `this test needs PostgreSQL in ${versions}`);
   const bin = join(versions, readdirSync(versions).sort().at(-1) as string, "bin");
   const folder = mkdtempSync(join(tmpdir(), "tenure-postgres-"));
   const options = { cwd: folder };
@@ -74,18 +67,19 @@ async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   }
   const settings = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"];
   await run(join(bin, "initdb"), [...settings, "-D", "data"], options);
-  const port = `${await freePort()}`;
-  const flags = ["-D", "data", "-p", port, "-c", "fsync=off", "-k", folder];
+  // It listens only on a socket in its directory, so it needs no port.
+  const flags = ["-D", "data", "-h", "", "-p", "5432", "-c", "fsync=off", "-k", folder];
   const server = spawn(join(bin, "postgres"), flags, { ...options, stdio: "ignore" });
   // After SIGKILL, its children and its shared memory would remain.
   const stop = () => server.kill("SIGQUIT");
   process.once("exit", stop);
-  after(async () => {
+  const exited = once(server, "exit");
+  stopPostgres = async () => {
     stop();
-    if (server.exitCode === null) await new Promise((ended) => server.once("exit", ended));
+    await exited;
     rmSync(folder, { recursive: true });
-  });
-  Object.assign(process.env, { PGHOST: "127.0.0.1", PGPORT: port, PGUSER: "postgres", PGDATABASE: "postgres" });
+  };
+  Object.assign(process.env, { PGHOST: folder, PGPORT: "5432", PGUSER: "postgres", PGDATABASE: "postgres" });
   const database = new pg.Pool();
   // Its server stops first.
   database.on("error", () => {});
@@ -97,33 +91,32 @@ async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
 
 describe("recipes", { concurrency: true }, () => {
   test("nightly job: after a kill, the next one takes over, and a frozen one cannot write", async () => {
-    const ann = new Program("nightly-job", "ann");
+    const ann = start("nightly-job", "dies", "ann");
     await ann.says("making");
     ann.kill("SIGKILL");
-    const bob = new Program("nightly-job", "bob");
-    await bob.says("making");
-    bob.kill("SIGSTOP");
-    const eve = new Program("nightly-job", "eve");
+    const bob = start("nightly-job", "freezes", "bob");
+    await freeze(bob, "jobs/nightly");
+    const eve = start("nightly-job", "survives", "eve");
     await eve.says("done");
-    bob.kill("SIGCONT");
+    bob.resume();
     assert.equal(await bob.ended, 1);
-    // If he was frozen in the middle of a write, the server refuses it before he notices the loss.
-    assert.match(bob.out, /LostError|FencedError/);
+    assert.match(bob.out, /LostError/);
     assert.equal((await client.get("report"))?.value, "made by eve");
-    const stopped = new Program("nightly-job", "dan");
+    const stopped = start("nightly-job", "pauses", "dan");
     await stopped.says("making");
     const next = client.lock("jobs/nightly", { wait: Infinity });
     stopped.kill("SIGTERM");
-    assert((await took(() => next)) < 1000);
-    await (await next).release();
+    await (await soon("the lock is released", next)).release();
     await stopped.says("got SIGTERM");
   });
 
   test("charge once: after a kill in the middle, someone has to decide", async () => {
-    const port = `${await freePort()}`;
-    let shop = new Program("charge-once", "", port);
+    const port = `${await reservePort()}`;
+    const shop = start("charge-once", "dies", "", { PORT: port });
+    // The first charge may end.
+    shop.resume();
     const buy = async (key: string, card: string) => {
-      const headers = { user: "ann", "idempotency-key": key, "content-type": "application/json" };
+      const headers = { user: "ann", "idempotency-key": key, "content-type": "application/json", connection: "close" };
       const body = JSON.stringify({ card });
       const answer = await fetch(`http://127.0.0.1:${port}/charges`, { method: "POST", headers, body }).catch(
         () => undefined,
@@ -136,7 +129,8 @@ describe("recipes", { concurrency: true }, () => {
     await until("the second charge", () => lines("charges.log").length === 2);
     shop.kill("SIGKILL");
     await cut;
-    shop = new Program("charge-once", "", port);
+    await shop.ended;
+    start("charge-once", "survives", "", { PORT: port });
     await until("the retry is refused", async () => (await buy("order-2", "1881")).body.includes("needs-reconcile"));
     // Someone has checked that the card was charged.
     const result = { status: 201, body: '{"charged":"1881"}' };
@@ -147,44 +141,44 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("cron once: one of three machines makes the report, even if the first one dies", async () => {
-    const first = new Program("cron-once", "1");
+    const first = start("cron-once", "dies", "1");
     await until("it has begun", () => lines("reports.log").length === 1);
     first.kill("SIGKILL");
-    const others = [new Program("cron-once", "2"), new Program("cron-once", "3")];
+    const others = [start("cron-once", "survives", "2"), start("cron-once", "survives", "3")];
     for (const other of others) assert.equal(await other.ended, 0, other.out);
     assert.equal(lines("reports.log").length, 2);
   });
 
-  test("cron once, with PostgreSQL: a frozen machine cannot write its old report", { skip: !hasPostgres }, async () => {
+  test("cron once, with PostgreSQL: a frozen machine cannot write its old report", async () => {
     await ask("create table sale (cents int)");
     await ask("insert into sale values (100)");
     await ask("create table report (day text, total int)");
 
-    const first = new Program("cron-once-postgres");
-    await until("it has begun", () => ask("select 1 from tenure_fence"));
-    await sleep(500);
+    const first = start("cron-once-postgres", "dies");
+    await first.says("paused");
     first.kill("SIGSTOP");
     await ask("insert into sale values (50)");
-    const others = [new Program("cron-once-postgres"), new Program("cron-once-postgres")];
+    const others = [start("cron-once-postgres", "survives"), start("cron-once-postgres", "survives")];
     for (const other of others) assert.equal(await other.ended, 0, other.out);
-    first.kill("SIGCONT");
+    first.resume();
     assert.equal(await first.ended, 1);
     assert.match(first.out, /token \d+ for "report" is stale/);
 
     // As if the process had died before it could report that it was done.
     await client.change("idempotency:delete", { key: `sum=${await ask("select day from report")}` });
-    const again = new Program("cron-once-postgres");
+    const again = start("cron-once-postgres", "survives");
     assert.equal(await again.ended, 0, again.out);
     assert.equal(await ask("select string_agg(total::text, ' ') from report"), "150");
   });
 
-  test("welcome once: a worker dies after it stored a credit", { skip: !hasPostgres }, async () => {
+  test("welcome once: a worker dies after it stored a credit", async () => {
     await ask("create table credit (customer text, cents int)");
-    const first = new Program("welcome-once");
+    await shortenBackoff("customers");
+    const first = start("welcome-once", "dies");
     await client.enqueue("customers", "ada");
     await until("the credit", () => ask("select 1 from credit"));
     first.kill("SIGKILL");
-    const second = new Program("welcome-once");
+    const second = start("welcome-once", "survives");
     const done = async () => (await client.read<any>("queues:get", { name: "customers" })).queue.done;
     await until("it is done", async () => (await done()) === "1");
     second.kill("SIGTERM");
@@ -193,10 +187,10 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("charge order: after a kill in the middle, the next one uses the same key", async () => {
-    const first = new Program("charge-order", "43");
+    const first = start("charge-order", "dies", "43");
     await until("it has begun", () => lines("payments.log").length === 1);
     first.kill("SIGKILL");
-    for (const next of [new Program("charge-order", "43"), new Program("charge-order", "43")]) {
+    for (const next of [start("charge-order", "survives", "43"), start("charge-order", "survives", "43")]) {
       assert.equal(await next.ended, 0, next.out);
       assert.equal(next.out, "receipt for order 43\n");
     }
@@ -205,15 +199,17 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("worker pool: a worker dies after it sent a mail, and the mail is sent once", async () => {
-    const first = new Program("worker-pool");
+    await shortenBackoff("mails");
+    const first = start("worker-pool", "dies");
     await client.enqueue("mails", "ada@example.org");
     await until("the mail", () => lines("mails.log").length === 1);
     first.kill("SIGKILL");
     // The next worker cannot reach a server at first.
-    const port = await freePort();
-    const second = new Program("worker-pool", "", "", `127.0.0.1:${port}`);
-    await sleep(3000);
-    await Way.to(address, port);
+    const way = await Way.to(address);
+    way.isDown = true;
+    const second = start("worker-pool", "survives", "", { TENURE_ENDPOINTS: way.address });
+    await until("it keeps trying", () => way.connections >= 3);
+    way.isDown = false;
     const id = await client.enqueue("mails", "bob@example.org");
     const state = async () => (await client.read<any>("queues:get", { name: "mails" })).queue.done;
     await until("both are done", async () => (await state()) === "2");
@@ -224,21 +220,19 @@ describe("recipes", { concurrency: true }, () => {
   });
 
   test("one leader: after a kill, the next one leads, and a frozen one cannot write", async () => {
-    const ann = new Program("one-leader", "ann");
+    const ann = start("one-leader", "dies", "ann");
     await until("ann leads", () => lines("leaders.log").length === 1);
-    const bob = new Program("one-leader", "bob");
-    await sleep(1000);
+    const bob = start("one-leader", "freezes", "bob");
+    // On a busy machine, her short TTL may end even before the kill.
+    await until("bob waits", async () => (await lockOf("scheduler")).waiter_count === "1" || bob.out);
     ann.kill("SIGKILL");
-    await until("bob leads", () => lines("leaders.log").length === 2);
-    bob.kill("SIGSTOP");
-    const eve = new Program("one-leader", "eve");
+    await freeze(bob, "scheduler");
+    const eve = start("one-leader", "survives", "eve");
     await until("eve leads", () => lines("leaders.log").length === 3);
     await until("her plan", async () => (await client.get("plan"))?.value === "made by eve");
-    bob.kill("SIGCONT");
+    bob.resume();
     assert.equal(await bob.ended, 1);
-    // If he was frozen in the middle of a write, the server refuses it before he notices the loss.
-    // After a long freeze, the time for that write is over before he reads the refusal.
-    assert.match(bob.out, /LostError|FencedError|UnknownError/);
+    assert.match(bob.out, /LostError/);
     eve.kill("SIGTERM");
     assert.equal(await eve.ended, 0, eve.out);
     assert.deepEqual(lines("leaders.log"), ["ann leads", "bob leads", "eve leads"]);
@@ -247,39 +241,39 @@ describe("recipes", { concurrency: true }, () => {
 
   test("last seat: after a kill during the payment, the next customer gets it", async () => {
     await client.pool("concert").create(1);
-    const ann = new Program("last-seat", "ann");
+    const ann = start("last-seat", "dies", "ann");
     await ann.says("ann pays");
-    const bob = new Program("last-seat", "bob");
+    const bob = start("last-seat", "survives", "bob");
     ann.kill("SIGKILL");
     await bob.says("bob has the seat");
     assert.equal(await client.pool("concert").available(), 0);
   });
 
   test("wiki page: four authors at once, and no line is lost", async () => {
-    const authors = Array.from({ length: 4 }, (_, number) => new Program("wiki-page", `author${number}`));
+    const authors = Array.from({ length: 4 }, (_, number) => start("wiki-page", "survives", `author${number}`));
     for (const author of authors) assert.equal(await author.ended, 0, author.out);
     assert.equal((await client.get("wiki/home"))?.value.trimEnd().split("\n").length, 4);
   });
-});
 
-test("live settings: after a kill, it starts with the last ones even without a server", async () => {
-  const port = `${await freePort()}`;
-  const rate = () =>
-    fetch(`http://127.0.0.1:${port}`).then(
-      (it) => it.text(),
-      () => "",
-    );
-  const publish = (rate: number) =>
-    client.change("configs:publish", { key: "app/limits", content: `{"rate": ${rate}}` });
-  const first = new Program("live-settings", "", port);
-  await until("the default", async () => (await rate()) === "rate 10\n");
-  await publish(100);
-  await first.says("the rate is 100 now");
-  await until("it is kept", () => lines("limits.kept").at(-1) === '{"rate": 100}');
-  first.kill("SIGKILL");
-  await first.ended;
-  new Program("live-settings", "", port, "127.0.0.1:1");
-  await until("the last one", async () => (await rate()) === "rate 100\n");
+  test("live settings: after a kill, it starts with the last ones even without a server", async () => {
+    const port = `${await reservePort()}`;
+    const rate = () =>
+      fetch(`http://127.0.0.1:${port}`).then(
+        (it) => it.text(),
+        () => "",
+      );
+    const publish = (rate: number) =>
+      client.change("configs:publish", { key: "app/limits", content: `{"rate": ${rate}}` });
+    const first = start("live-settings", "survives", "", { PORT: port });
+    await until("the default", async () => (await rate()) === "rate 10\n");
+    await publish(100);
+    await first.says("the rate is 100 now");
+    await until("it is kept", () => lines("limits.kept").at(-1) === '{"rate": 100}');
+    first.kill("SIGKILL");
+    await first.ended;
+    start("live-settings", "impatient", "", { PORT: port, TENURE_ENDPOINTS: nowhere });
+    await until("the last one", async () => (await rate()) === "rate 100\n");
+  });
 });
 
 test("README.md shows each program exactly, and each is short", () => {

@@ -2,6 +2,7 @@
 
 import assert from "node:assert/strict";
 import { type ChildProcess, spawn } from "node:child_process";
+import { once } from "node:events";
 import { mkdtempSync, rmSync } from "node:fs";
 import net from "node:net";
 import { tmpdir } from "node:os";
@@ -9,6 +10,8 @@ import { join } from "node:path";
 import { after } from "node:test";
 
 import { Client } from "tenure-client";
+
+import { LONG_MS, skip, SOON_MS } from "./patience.js";
 
 const binary = process.env["TENURE"];
 assert(binary, "TENURE is not set: set it to the path of `tenure`");
@@ -24,40 +27,96 @@ export interface Server {
 const started = new Set<ChildProcess>();
 const endAll = () => started.forEach((child) => child.kill("SIGKILL"));
 after(endAll);
+// Calls in the background would keep this process alive until their timeout.
+after(() => skip(LONG_MS));
 process.once("exit", endAll);
 process.once("SIGTERM", () => process.exit(1));
 
 /** Makes a process end with this one. */
-export function own<C extends ChildProcess>(child: C): C {
+function own<C extends ChildProcess>(child: C): C {
   started.add(child);
   child.once("exit", () => started.delete(child));
   return child;
 }
 
+/** The roles of `program.ts`. An `impatient` program runs without it, with the real limits. */
+export type Role = "survives" | "pauses" | "freezes" | "dies" | "impatient";
+
+/** A program for Node.js that ends with this process. */
+export class Program {
+  out = "";
+  readonly #process: ChildProcess;
+  readonly #closed: Promise<number | null>;
+
+  constructor(words: string[], role: Role, env: object, cwd = ".") {
+    const before = role === "impatient" ? [] : ["--import", join(import.meta.dirname, "program.js")];
+    const options = { cwd, env: { ...process.env, ...env, TEST_ROLE: role } };
+    this.#process = own(spawn(process.execPath, [...before, ...words], options));
+    for (const stream of [this.#process.stdout, this.#process.stderr]) {
+      stream?.on("data", (text) => (this.out += text));
+    }
+    // At "exit", the end of its output may still be unread.
+    this.#closed = new Promise((closed) => this.#process.once("close", closed));
+  }
+
+  /** Its exit code. */
+  get ended(): Promise<number | null> {
+    return soon("the end of a program", this.#closed);
+  }
+
+  kill(signal: NodeJS.Signals): void {
+    this.#process.kill(signal);
+  }
+
+  /** Ends one pause. */
+  resume(): void {
+    this.#process.stdin?.write("\n");
+    this.kill("SIGCONT");
+  }
+
+  async says(text: string): Promise<void> {
+    await until(text, () => this.out.includes(text)).catch(() => assert.fail(`no "${text}" in: ${this.out}`));
+  }
+}
+
 /** Starts a server. It ends after the tests of this file. */
 export async function serve(...flags: string[]): Promise<Server> {
   const folder = mkdtempSync(join(tmpdir(), "tenure-node-"));
-  const port = await freePort();
-  const address = `127.0.0.1:${port}`;
-  const options = ["--data-dir", folder, "--listen", address, ...flags];
-  const server = own(spawn(binary as string, ["serve", ...options], { stdio: "ignore" }));
+  const options = ["--data-dir", folder, "--listen", "127.0.0.1:0", ...flags];
+  const server = own(spawn(binary as string, ["serve", ...options]));
+  let log = "";
+  for (const stream of [server.stdout, server.stderr]) stream.on("data", (text) => (log += text));
+  const closed = once(server, "close");
   after(async () => {
     server.kill("SIGKILL");
-    if (server.exitCode === null) await new Promise((ended) => server.once("exit", ended));
+    await closed;
     rmSync(folder, { recursive: true, force: true });
   });
-  const client = new Client({ endpoints: address, timeout: "20s" });
+  const found = () => /serving on (\S+) /.exec(log)?.[1];
+  await until("the server starts", () => found() ?? server.exitCode !== null);
+  const address = found() ?? assert.fail(log);
+  const client = new Client({ endpoints: address });
   await client.get("a-first-call");
   return { address, folder, client };
 }
 
-export async function freePort(): Promise<number> {
-  const probe = net.createServer().listen(0, "127.0.0.1");
-  await new Promise((ready) => probe.once("listening", ready));
-  const { port } = probe.address() as net.AddressInfo;
-  await new Promise((closed) => probe.close(closed));
-  return port;
+/**
+ * A port that refuses connections, and that no other process gets while this one runs. A server can
+ * listen on it. Node.js binds without listening only for a connection, so this keeps one open.
+ */
+export async function reservePort(): Promise<number> {
+  const peer = net.createServer().listen(0, "127.0.0.1");
+  await once(peer, "listening");
+  const { port } = peer.address() as net.AddressInfo;
+  const holder = net.connect({ host: "127.0.0.1", port, localAddress: "127.0.0.1" });
+  const [[accepted]] = await Promise.all([once(peer, "connection"), once(holder, "connect")]);
+  peer.close();
+  accepted.unref();
+  return holder.unref().localPort as number;
 }
+
+/** An address without a server. */
+export const nowhere = `127.0.0.1:${await reservePort()}`;
 
 /** A proxy in front of a server. */
 export class Way {
@@ -65,9 +124,14 @@ export class Way {
   losesAnswers = false;
   /** It drops everything in both directions. */
   isFrozen = false;
-  /** The numbers of connections and requests so far. */
+  /** It closes each new connection. */
+  isDown = false;
+  /** It drops the requests for which this returns true. */
+  drops = (_request: string) => false;
+  /** The number of connections so far. */
   connections = 0;
-  requests = 0;
+  /** Everything that callers have sent. */
+  #sent = "";
   readonly #open = new Set<net.Socket>();
   readonly #door: net.Server;
 
@@ -75,6 +139,7 @@ export class Way {
     const [host, port] = to.split(":");
     this.#door = net.createServer((caller) => {
       this.connections += 1;
+      if (this.isDown) return void caller.destroy();
       const server = net.connect(Number(port), host);
       for (const socket of [caller, server]) {
         this.#open.add(socket);
@@ -86,9 +151,9 @@ export class Way {
         });
       }
       caller.on("data", (bytes) => {
-        if (this.isFrozen) return;
-        this.requests += bytes.toString("latin1").split("POST /").length - 1;
-        server.write(bytes);
+        const text = bytes.toString("latin1");
+        this.#sent += text;
+        if (!this.isFrozen && !this.drops(text)) server.write(bytes);
       });
       server.on("data", (bytes) => {
         if (this.isFrozen) return;
@@ -98,9 +163,9 @@ export class Way {
     });
   }
 
-  static async to(server: string, port = 0): Promise<Way> {
+  static async to(server: string): Promise<Way> {
     const way = new Way(server);
-    way.#door.listen(port, "127.0.0.1");
+    way.#door.listen(0, "127.0.0.1");
     await new Promise((ready) => way.#door.once("listening", ready));
     after(() => way.close());
     return way;
@@ -108,6 +173,20 @@ export class Way {
 
   get address(): string {
     return `127.0.0.1:${(this.#door.address() as net.AddressInfo).port}`;
+  }
+
+  /** How many requests contained a text, such as the name of a call. */
+  count(text = "POST /"): number {
+    return this.#sent.split(text).length - 1;
+  }
+
+  /** Lets the TTL `LONG` pass on the clock of the client, and waits for its renewals meanwhile. */
+  async outlast(renewal: string): Promise<void> {
+    for (let quarter = 0; quarter < 4; quarter++) {
+      const before = this.count(renewal);
+      skip(LONG_MS / 4);
+      await until("a renewal", () => this.count(renewal) > before);
+    }
   }
 
   cut(): void {
@@ -121,17 +200,23 @@ export class Way {
 }
 
 /** Waits until a condition is true. */
-export async function until(what: string, isSo: () => unknown, ms = 20_000): Promise<void> {
-  const end = Date.now() + ms;
+export async function until(what: string, isSo: () => unknown): Promise<void> {
+  const end = performance.now() + SOON_MS;
   while (!(await isSo())) {
-    assert(Date.now() < end, `not within ${ms} ms: ${what}`);
+    assert(performance.now() < end, `not within ${SOON_MS} ms: ${what}`);
     await new Promise((next) => setTimeout(next, 20));
   }
 }
 
-/** How long something takes, in milliseconds. */
-export async function took(act: () => Promise<unknown>): Promise<number> {
-  const began = performance.now();
-  await act();
-  return performance.now() - began;
+/** Waits for a promise, and fails if it hangs. */
+export function soon<T>(what: string, promise: Promise<T>): Promise<T> {
+  return new Promise((resolve, reject) => {
+    const timer = setTimeout(() => reject(new Error(`not within ${SOON_MS} ms: ${what}`)), SOON_MS);
+    void promise.then(resolve, reject).finally(() => clearTimeout(timer));
+  });
+}
+
+/** Blocks this process, like a long computation. No timer runs meanwhile. */
+export function block(ms: number): void {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
 }

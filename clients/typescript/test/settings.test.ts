@@ -8,7 +8,7 @@ import { after, describe, test } from "node:test";
 
 import { Client, NotFoundError, UnavailableError } from "tenure-client";
 
-import { serve, until, Way } from "./server.js";
+import { nowhere, serve, until, Way } from "./server.js";
 
 const { client, address } = await serve();
 const folder = mkdtempSync(join(tmpdir(), "tenure-settings-"));
@@ -17,7 +17,7 @@ after(() => rmSync(folder, { recursive: true }));
 const publish = (key: string, content: unknown) =>
   client.change("configs:publish", { key, content: JSON.stringify(content) });
 /** A client that cannot reach a server. */
-const away = () => new Client({ endpoints: "127.0.0.1:1", timeout: "300ms" });
+const away = () => new Client({ endpoints: nowhere, timeout: "100ms" });
 
 describe("settings", { concurrency: true }, () => {
   test("they begin with the default, and follow published changes", async () => {
@@ -56,7 +56,7 @@ describe("settings", { concurrency: true }, () => {
     const there = await new Client({ endpoints: way.address }).settings("kept", { file });
     await publish("kept", { rate: 100 });
     await until("it follows", () => there.value.rate === 100);
-    assert.equal(way.requests, 2, "a read and a stream");
+    assert.equal(way.count(), 2, "a read and a stream");
     way.isFrozen = true;
     way.cut();
     await until("it is known to be stale", () => there.isStale);

@@ -9,16 +9,15 @@ import { join } from "node:path";
 import { Readable } from "node:stream";
 import { pipeline } from "node:stream/promises";
 import { after, describe, test } from "node:test";
-import { setTimeout as sleep } from "node:timers/promises";
 
 import express from "express";
 import fastify from "fastify";
 
 import { Client, InvalidError, type Middleware } from "tenure-client";
 
-import { serve, until } from "./server.js";
+import { nowhere, serve, until, Way } from "./server.js";
 
-const { client } = await serve();
+const { client, address } = await serve();
 const folder = mkdtempSync(join(tmpdir(), "tenure-web-"));
 const file = join(folder, "receipt.txt");
 writeFileSync(file, "a receipt\n".repeat(20_000));
@@ -57,22 +56,24 @@ app.post("/file", keys, (_, response) => {
 });
 /** Aborts a request after it has reached its route. */
 let abandon = new AbortController();
-app.post("/left", keys, async (_, response) => {
+let isRetried = false;
+/** Makes the caller disconnect, and waits until it has retried. */
+async function disconnect({ socket }: express.Request): Promise<void> {
+  const closed = new Promise((closed) => socket.once("close", closed));
   abandon.abort();
-  await sleep(500);
+  await closed;
+  await until("the retry", () => isRetried);
+}
+app.post("/left", keys, async (request, response) => {
+  await disconnect(request);
   count("left");
   response.sendFile(file);
 });
-app.post("/left-stream", keys, async (_, response) => {
+app.post("/left-stream", keys, async (request, response) => {
   response.write("begun ");
-  abandon.abort();
-  await sleep(500);
+  await disconnect(request);
   count("left-stream");
   await pipeline(createReadStream(file), response);
-});
-app.post("/slow", keys, async (_, response) => {
-  await sleep(1000);
-  response.send(`slow ${count("slow")}`);
 });
 app.post("/huge", keys, (_, response) => {
   count("huge");
@@ -89,6 +90,8 @@ app.use((_error: Error, _: express.Request, response: express.Response, _next: e
 });
 
 const server = app.listen(0, "127.0.0.1");
+// Otherwise it could close an idle connection just when `fetch` uses it again.
+server.keepAliveTimeout = 0;
 await new Promise((ready) => server.once("listening", ready));
 after(() => {
   server.close();
@@ -187,12 +190,13 @@ describe("express", { concurrency: true }, () => {
 
   test("if the caller disconnects, the route continues, and a retry gets its response", async () => {
     for (const route of ["left", "left-stream"]) {
-      abandon = new AbortController();
+      [abandon, isRetried] = [new AbortController(), false];
       await assert.rejects(send(`${shop}/${route}`, { key: "left", signal: abandon.signal }));
       const retry = () => send(`${shop}/${route}`, { key: "left" });
       let again = await retry();
+      assert.deepEqual([again.status, again.headers.has("retry-after")], [409, true], route);
+      isRetried = true;
       await until(`the answer of ${route}`, async () => {
-        if (again.status === 409) assert(again.headers.has("retry-after"));
         again = await retry();
         return again.status === 200;
       });
@@ -202,11 +206,12 @@ describe("express", { concurrency: true }, () => {
   });
 
   test("a retry can wait while the first request is running", async () => {
+    const way = await Way.to(address);
     const patient = express().post(
       "/slow",
-      client.idempotent({ caller: () => 7, wait: "20s" }),
+      new Client({ endpoints: way.address }).idempotent({ caller: () => 7, wait: "1m" }),
       async (_, response) => {
-        await sleep(500);
+        await until("a retry has waited, and asks again", () => way.count("idempotency:begin") > 3);
         response.send(`slow ${count("patient")}`);
       },
     );
@@ -239,7 +244,7 @@ describe("express", { concurrency: true }, () => {
   });
 
   test("if it cannot be known whether it ran before, nothing runs", async () => {
-    const away = new Client({ endpoints: "127.0.0.1:1", timeout: "300ms" });
+    const away = new Client({ endpoints: nowhere, timeout: "100ms" });
     const wrong: [number, Middleware][] = [
       [503, away.idempotent({ caller: () => "ann" })],
       // The text of every object is the same, so all customers would share their keys.

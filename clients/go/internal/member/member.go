@@ -2,17 +2,24 @@
 package member
 
 import (
-	"crypto/tls"
+	"bufio"
 	"errors"
-	"net"
-	"net/http"
+	"fmt"
+	"io"
 	"os"
 	"os/exec"
-	"slices"
+	"regexp"
+	"runtime"
+	"syscall"
 	"time"
 )
 
-// Start starts a server with an empty folder and these flags, and returns when it answers.
+// Timeout is the limit of every wait in the tests. It only ends a test that hangs.
+const Timeout = time.Minute
+
+var serving = regexp.MustCompile(`serving on (\S+) at revision`)
+
+// Start starts a server with an empty folder and these flags, and returns when it serves.
 func Start(flags ...string) (address string, stop func(), err error) {
 	binary := os.Getenv("TENURE")
 	if binary == "" {
@@ -22,15 +29,14 @@ func Start(flags ...string) (address string, stop func(), err error) {
 	if err != nil {
 		return "", nil, err
 	}
-	port, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return "", nil, err
-	}
-	address = port.Addr().String()
-	port.Close()
-	server := exec.Command(binary, append([]string{"serve", "--data-dir", folder, "--listen", address}, flags...)...)
+	server := exec.Command(binary, append([]string{"serve", "--data-dir", folder, "--listen", "127.0.0.1:0"}, flags...)...)
 	server.SysProcAttr = endsWithTest()
-	if err := server.Start(); err != nil {
+	log, err := server.StderrPipe()
+	if err == nil {
+		err = server.Start()
+	}
+	if err != nil {
+		os.RemoveAll(folder)
 		return "", nil, err
 	}
 	stop = func() {
@@ -38,21 +44,33 @@ func Start(flags ...string) (address string, stop func(), err error) {
 		server.Wait()
 		os.RemoveAll(folder)
 	}
-	probe := http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}}}
-	scheme := "http://"
-	if slices.Contains(flags, "--cert-file") {
-		scheme = "https://"
-	}
-	for end := time.Now().Add(30 * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
-		answer, err := probe.Get(scheme + address + "/readyz")
-		if err != nil {
-			continue
-		}
-		answer.Body.Close()
-		if answer.StatusCode == http.StatusOK {
-			return address, stop, nil
+	defer time.AfterFunc(Timeout, func() { server.Process.Kill() }).Stop()
+	text := ""
+	for lines := bufio.NewScanner(log); lines.Scan(); text += lines.Text() + "\n" {
+		if found := serving.FindStringSubmatch(lines.Text()); found != nil {
+			go io.Copy(io.Discard, log)
+			return found[1], stop, nil
 		}
 	}
 	stop()
-	return "", nil, errors.New("the server is not ready after 30 s")
+	return "", nil, errors.New("the server did not start:\n" + text)
+}
+
+// Reserve returns a loopback address that refuses connections until a server listens on it. On
+// Linux, a bound socket keeps the port from being assigned to others until this process exits.
+func Reserve() string {
+	syscall.ForkLock.RLock()
+	defer syscall.ForkLock.RUnlock()
+	socket, err := syscall.Socket(syscall.AF_INET, syscall.SOCK_STREAM, 0)
+	syscall.CloseOnExec(socket)
+	err = errors.Join(err, syscall.SetsockoptInt(socket, syscall.SOL_SOCKET, syscall.SO_REUSEADDR, 1),
+		syscall.Bind(socket, &syscall.SockaddrInet4{Addr: [4]byte{127, 0, 0, 1}}))
+	address, unnamed := syscall.Getsockname(socket)
+	if err = errors.Join(err, unnamed); err != nil {
+		panic(err)
+	}
+	if runtime.GOOS != "linux" {
+		syscall.Close(socket) // no server could bind the port otherwise
+	}
+	return fmt.Sprint("127.0.0.1:", address.(*syscall.SockaddrInet4).Port)
 }

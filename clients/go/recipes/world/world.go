@@ -4,6 +4,7 @@ package world
 
 import (
 	"fmt"
+	"io"
 	"os"
 	"strings"
 	"time"
@@ -44,6 +45,11 @@ func write(file, line string) error {
 	}
 	defer log.Close()
 	_, err = fmt.Fprintln(log, line)
-	time.Sleep(time.Second)
+	if os.Getenv("WORLD_AWAITS_INPUT") != "" {
+		// A test decides how long this takes, by closing the input.
+		io.Copy(io.Discard, os.Stdin)
+	} else {
+		time.Sleep(time.Second)
+	}
 	return err
 }

@@ -1,0 +1,78 @@
+"""Time in tests, and in the programs that they start. No test relies on a fast machine."""
+
+from __future__ import annotations
+
+import time
+from types import SimpleNamespace
+from typing import Any, Callable, Dict, List, Tuple
+
+from tenure import _client, _core, _http, _lease, _queue, _settings
+
+# The limit of every wait. It only ends a test that hangs.
+SOON = 60.0
+# A ttl that never expires during a test. Waiting for its end counts as hanging.
+LONG = 600.0
+
+# The client gives up on some things after a moment, which a busy machine would exceed by chance.
+# Each entry is a namespace, a name in it, and the value for tests.
+LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
+    (_client.ClientBase.__init__.__kwdefaults__ or {}, "timeout", SOON),
+    (vars(_core), "EXIT_PATIENCE", SOON),
+    (vars(_core), "FORK_PATIENCE", SOON),
+    (vars(_core), "STOP_PATIENCE", SOON),
+    (vars(_http), "CONNECT_TIMEOUT", SOON),
+    (vars(_queue), "REPORT_PATIENCE", SOON),
+    (vars(_queue), "STOP_PATIENCE", SOON),
+    (vars(_settings), "START_PATIENCE", SOON),
+    # So that renewals notice `skip` soon.
+    (vars(_core), "CHECK_EVERY", 0.05),
+]
+
+skipped = 0.0
+vars(_lease)["time"] = SimpleNamespace(clock_gettime=lambda id: time.clock_gettime(id) + skipped)
+
+
+def skip(seconds: float) -> None:
+    """Advances the clock of all clients in this process. No other thread may begin a call now."""
+    global skipped
+    skipped += seconds
+
+
+def until(condition: Callable[[], Any], what: str = "it") -> Any:
+    """Waits until a condition is true, and returns its value."""
+    end = time.monotonic() + SOON
+    while True:
+        found = condition()
+        if found:
+            return found
+        assert time.monotonic() < end, f"{what} did not happen within {SOON} s"
+        time.sleep(0.02)
+
+
+def renew(lease: _lease.Lease) -> None:
+    """Advances the clock until a lease is due, and waits until the server has renewed it."""
+    step = 0.4 * lease.ttl
+    due = _lease.now() + step
+    skip(step)
+    until(lambda: lease._sent >= due, "the renewal")
+
+
+def outlive(lease: _lease.Lease) -> None:
+    """Lets more than the ttl of a lease pass. Only renewals can keep it."""
+    for _ in range(3):
+        renew(lease)
+    lease.check()
+
+
+def outstay(worker: _queue.WorkerBase) -> None:
+    """Blocks a handler until its worker was stopped long ago, and has decided to keep waiting."""
+    until(lambda: worker._stopping, "the stop")
+    skip(2 * SOON)
+    has_time, checks = worker._has_time, []
+
+    def counted(grace: float) -> bool:
+        checks.append(grace)
+        return has_time(grace)
+
+    worker._has_time = counted  # type: ignore[method-assign]
+    until(lambda: len(checks) > 2, "the wait of the worker")

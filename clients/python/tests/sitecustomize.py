@@ -1,0 +1,58 @@
+"""Python runs this before each program of a test. `TEST_ROLE` is one of:
+
+- `survives`: its leases do not expire, and the work of a recipe takes no time.
+- `pauses`: the same, but it waits in the middle of that work until the test resumes it.
+- `freezes`: it pauses, and by its own clock the pause outlasts its leases.
+- `dies`: it pauses, and keeps the ttl of its recipe, so that its leases expire after a kill.
+- `impatient`: it has the real limits of the client.
+"""
+
+import os
+import sys
+import time
+from pathlib import Path
+from typing import Any, Callable
+
+import patience
+import tenure
+
+ROLE = os.environ.get("TEST_ROLE", "survives")
+RECIPES = Path(__file__).parents[1] / "recipes"
+sleep = time.sleep
+
+
+def is_recipe_calling() -> bool:
+    return Path(sys._getframe(2).f_code.co_filename).parent == RECIPES
+
+
+def work(seconds: float) -> None:
+    """Replaces the long sleeps that stand for work in recipes."""
+    if seconds < 1 or not is_recipe_calling():
+        sleep(seconds)
+    elif ROLE != "survives":
+        resume = Path(f"resume-{os.getpid()}")
+        while not resume.exists():
+            sleep(0.02)
+        resume.unlink()
+        if ROLE == "freezes":
+            patience.skip(patience.LONG)
+
+
+def lasting(call: Callable[..., Any], ttl: str) -> Callable[..., Any]:
+    def replaced(*args: Any, **options: Any) -> Any:
+        if is_recipe_calling():
+            options[ttl] = patience.LONG
+        return call(*args, **options)
+
+    return replaced
+
+
+if ROLE != "impatient":
+    for namespace, name, value in patience.LIMITS:
+        namespace[name] = value
+    vars(time)["sleep"] = work
+if ROLE != "dies":
+    for name in ("leader", "lock", "once", "reserve", "worker"):
+        vars(tenure)[name] = lasting(
+            vars(tenure)[name], "visibility" if name == "worker" else "ttl"
+        )

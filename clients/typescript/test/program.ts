@@ -1,0 +1,40 @@
+// Node.js runs this before a program of a test. `TEST_ROLE` is one of:
+//
+// - `survives`: its leases do not expire, and the work of a recipe takes almost no time.
+// - `pauses`: the same, but it waits in the middle of that work until it reads a line.
+// - `freezes`: it pauses, and by its own clock the pause outlasts its leases.
+// - `dies`: it pauses, and keeps the TTL of its recipe, so that its leases expire after a kill.
+
+import { syncBuiltinESMExports } from "node:module";
+import { createInterface } from "node:readline";
+import type { TimerOptions } from "node:timers";
+import timers from "node:timers/promises";
+
+import { internal, LONG_MS, skip } from "./patience.js";
+
+const role = process.env["TEST_ROLE"] ?? "survives";
+
+if (role !== "dies") {
+  const duration = internal("duration");
+  const { millisOr } = duration;
+  duration.millisOr = (given: unknown, name: string, otherwise: unknown) =>
+    name === "ttl" || name === "visibility" ? LONG_MS : millisOr(given, name, otherwise);
+}
+
+const sleep = timers.setTimeout;
+let lines: AsyncIterator<string> | undefined;
+
+/** Replaces the sleeps that stand for work in recipes. */
+async function work(_ms: number, value: unknown, options?: TimerOptions): Promise<unknown> {
+  if (role === "survives") return sleep(50, value, options);
+  lines ??= createInterface({ input: process.stdin })[Symbol.asyncIterator]();
+  console.log("paused");
+  await Promise.race([lines.next(), sleep(LONG_MS, value, options)]);
+  if (role === "freezes") skip(LONG_MS);
+  return value;
+}
+Object.assign(timers, { setTimeout: work });
+syncBuiltinESMExports();
+
+// The date does not change during a test.
+Date.prototype.toISOString = () => "2030-01-01T12:00:00.000Z";
