@@ -8,7 +8,7 @@ import subprocess
 import pytest
 
 from cluster import Cluster, Consul
-from totals import pytest_unconfigure  # noqa: F401
+from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
 
 def pytest_addoption(parser):
@@ -19,8 +19,7 @@ def pytest_addoption(parser):
 def servers(pytestconfig):
     """Creates a cluster with the given number of members."""
     if not pytestconfig.getoption("real"):
-        # Tests choose a follower before they kill the leader, so load must not cause an election.
-        return lambda members: Cluster(members, ["--election-timeout=3s"] if members > 1 else [])
+        return Cluster
     # Otherwise a server that was killed has no vote for ten seconds after its restart.
     return lambda members: Consul(members, config={"autopilot": {"cleanup_dead_servers": False}})
 
@@ -37,8 +36,6 @@ def three(servers):
     """A new cluster of three members."""
     with servers(3) as cluster:
         yield cluster
-        # pytest shows them only after a failure.
-        cluster.show_logs()
 
 
 @pytest.fixture

@@ -16,13 +16,14 @@ TENURE and CONSUL are the paths of the binaries.
 
 import argparse
 import base64
+import functools
 import json
 import random
 import re
-import sys
 from urllib.parse import quote
 
 from cluster import Cluster, Consul, request
+from results import run_all
 
 STEPS = 150
 NAMES = ["a", "b", "a/b", "a/c", "a/b/c", "a/", "ab", "b/a"]
@@ -311,17 +312,17 @@ def main():
     parser.add_argument("--history", action="store_true", help="show the steps of a failed seed")
     parser.add_argument("--self-test", action="store_true", help="compare Consul with Consul")
     args = parser.parse_args()
-    failed = 0
+
+    def compare(seed):
+        # In Consul, an index can go back after a tree was deleted.
+        history, problem = play(reference[0], tested[0], seed, monotonic=not args.self_test)
+        assert not problem, "\n".join([*history[:-1] * args.history, problem])
+
     with Consul() as reference, Consul() if args.self_test else Cluster() as tested:
-        for seed in range(args.first, args.first + args.seeds):
-            # In Consul, an index can go back after a tree was deleted.
-            monotonic = not args.self_test
-            history, problem = play(reference.members[0], tested.members[0], seed, monotonic)
-            if problem:
-                print(*history[:-1] * args.history, f"seed {seed}: {problem}", sep="\n", flush=True)
-                failed += 1
-    print(f"{args.seeds - failed} passed, {failed} failed")
-    sys.exit(failed > 0)
+        run_all([
+            (f"seed {seed}", f"--first {seed} --seeds 1", functools.partial(compare, seed))
+            for seed in range(args.first, args.first + args.seeds)
+        ])
 
 
 if __name__ == "__main__":

@@ -10,6 +10,7 @@ import argparse
 import contextlib
 import os
 import re
+import resource
 import signal
 import subprocess
 import sys
@@ -21,11 +22,15 @@ HERE = Path(__file__).resolve().parent
 GROUPS = "^TestAPI_(Client|KV|Lock|Semaphore|Session|Status|Snapshot|Event|Catalog|Health|Agent)"
 
 # Each test waits two seconds for its server, and most do not let others run meanwhile. So each gets
-# a process. Each process reserves one of 15 blocks of ports.
+# a process.
 PROCESSES = 8
+# Each process claims a random block of ports, and gives up after ten tries. A block is as large as
+# the limit of open files, up to 1,500. With this limit there are 30 blocks instead of 15, and all
+# tries fail in one of two million processes.
+OPEN_FILES = 700
 
 
-def run(folder, test, tries=5):
+def run(folder, test):
     """Returns the output of a test that failed, or None."""
     command = [f"{folder}/api.test", "-test.v", "-test.timeout=3m", f"-test.run=^{test}$"]
     environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "TMPDIR": folder}
@@ -39,16 +44,13 @@ def run(folder, test, tries=5):
             os.killpg(process.pid, signal.SIGKILL)
         log.seek(0)
         output = log.read()
-    # Before it begins, the test looks for a free block at random, and gives up after ten tries.
-    if "freeport: cannot allocate port block" in output and tries > 1:
-        return run(folder, test, tries - 1)
     return None if status == 0 and f"--- PASS: {test} " in output else output
 
 
 def main():
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--all", action="store_true", help="run the tests that are left out too")
-    parser.add_argument("--only", default="", help="run the tests that match this pattern")
+    parser.add_argument("--only", default=".*", help="run the tests whose whole name matches this")
     options = parser.parse_args()
     left_out = set(re.findall(r"^- (\w+)", (HERE / "go_client.txt").read_text(), re.MULTILINE))
     with tempfile.TemporaryDirectory() as folder:
@@ -58,17 +60,19 @@ def main():
         tests = subprocess.check_output([program, "-test.list", GROUPS], text=True).split()
         assert left_out <= set(tests), f"unknown tests in go_client.txt: {left_out - set(tests)}"
         tests = [it for it in tests if options.all or it not in left_out]
-        tests = [it for it in tests if re.search(options.only, it)]
-        failed = []
+        tests = [it for it in tests if re.fullmatch(options.only, it)]
+        resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
+        failed = 0
         with ThreadPoolExecutor(PROCESSES) as pool:
             for test, output in zip(tests, pool.map(lambda test: run(folder, test), tests)):
-                if output is not None:
-                    failed.append(output)
-                print("ok  " if output is None else "FAIL", test, flush=True)
-    for output in failed:
-        print(*(f"  | {line[:400]}" for line in output.splitlines()[:100]), sep="\n")
-    print(f"{len(tests) - len(failed)} passed, {len(failed)} failed")
-    sys.exit(bool(failed))
+                if output is None:
+                    print("ok  ", test, flush=True)
+                    continue
+                failed += 1
+                print(*(f"  | {line[:400]}" for line in output.splitlines()[:100]), sep="\n")
+                print(f"FAIL {test}\nrepeat: --only {test}", flush=True)
+    print(f"{len(tests) - failed} passed, {failed} failed")
+    sys.exit(failed > 0 or not tests)
 
 
 main()

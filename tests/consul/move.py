@@ -3,13 +3,15 @@
 TENURE and CONSUL are the paths of the binaries.
 """
 
+import argparse
 import base64
+import functools
 import random
-import sys
-import traceback
 from urllib.parse import quote
 
-from cluster import Cluster, Consul, until
+from cluster import Cluster, Consul
+from launch import reserve_port, until
+from results import run_all
 
 EXTERNAL = ["db-1", "db-2", "empty"]
 
@@ -96,7 +98,7 @@ def assert_lock_is_free(server):
 
 def a_migration_copies_keys_and_external_nodes_and_reports_the_rest(consul, cluster):
     tenure, before = cluster.members[0], consul.get("/v1/kv/?recurse").body
-    done = cluster.tenure("migrate", "from-consul", consul.http, "--endpoints", tenure.client)
+    done = cluster.tenure("migrate", "from-consul", consul.http, "--endpoints", tenure.endpoint)
     assert_same(keys, consul, tenure)
     assert_same(external_nodes, consul, tenure)
     assert tenure.get("/v1/catalog/service/of-an-agent").json == []
@@ -114,7 +116,7 @@ def a_migration_can_be_repeated(consul, cluster):
 
 
 def a_migration_from_a_wrong_address_fails_and_names_it(_, cluster):
-    for address in cluster.address(), cluster.members[0].client:
+    for address in f"127.0.0.1:{reserve_port()}", cluster.members[0].endpoint:
         done = cluster.tenure("migrate", "from-consul", address, check=False)
         assert done.returncode != 0 and address in done.stderr, done
     assert cluster.members[0].get("/v1/kv/?keys").json == []
@@ -143,25 +145,29 @@ def a_snapshot_of_tenure_is_restored_into_consul(_, cluster):
         assert_lock_is_free(consul)
 
 
+def run(test, consul):
+    with Cluster() as cluster:
+        test(consul, cluster)
+
+
 def main():
-    tests, failed = [
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("--only", metavar="TEST")
+    only = parser.parse_args().only
+    tests = [
         a_migration_copies_keys_and_external_nodes_and_reports_the_rest,
         a_migration_can_be_repeated,
         a_migration_from_a_wrong_address_fails_and_names_it,
         a_snapshot_of_consul_is_restored_into_tenure,
         a_snapshot_of_tenure_is_restored_into_consul,
-    ], 0
+    ]
     with Consul() as source:
         fill(source.members[0])
-        for test in tests:
-            try:
-                with Cluster() as cluster:
-                    test(source.members[0], cluster)
-            except Exception:
-                failed += 1
-                print(f"FAILED: {test.__name__}\n{traceback.format_exc()}")
-    print(f"{len(tests) - failed} passed, {failed} failed")
-    sys.exit(failed > 0)
+        run_all([
+            (test.__name__, f"--only {test.__name__}", functools.partial(run, test, source[0]))
+            for test in tests
+            if only in (None, test.__name__)
+        ])
 
 
 if __name__ == "__main__":

@@ -12,7 +12,8 @@ from types import SimpleNamespace
 import pytest
 
 from cluster import Cluster, Consul
-from totals import pytest_unconfigure  # noqa: F401
+from launch import reserve_port
+from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
 # Tests that are left out, and why. So are those without a server or with Consul's ACL policies.
 LEFT_OUT = {
@@ -46,10 +47,7 @@ def pytest_collection_modifyitems(config, items):
 
 def real():
     """Like the package's own server, it has a port for gRPC and one for other datacenters."""
-    cluster = Consul()
-    for flag in "-grpc-port", "-serf-wan-port":
-        cluster.members[0].command += [flag, cluster.address().split(":")[1]]
-    return cluster
+    return Consul(config={"ports": {"grpc": reserve_port(), "serf_wan": reserve_port()}})
 
 
 @pytest.fixture
@@ -57,7 +55,7 @@ def consul_instance():
     with real() if os.environ.get("REAL") else Cluster() as cluster:
         member = cluster.members[0]
         version = member.get("/v1/agent/self").json["Config"]["Version"]
-        yield SimpleNamespace(port=int(member.http.split(":")[1]), version=version)
+        yield SimpleNamespace(port=member.port_of("--consul"), version=version)
 
 
 @pytest.fixture

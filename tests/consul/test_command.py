@@ -6,7 +6,7 @@ import subprocess
 
 import pytest
 
-from cluster import until
+from launch import until
 
 
 def command(server):

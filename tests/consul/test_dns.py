@@ -6,7 +6,8 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
 import pytest
 
-from cluster import free_port, request, until
+from cluster import request
+from launch import reserve_port, until
 from services import deregister, register, report, succeed
 
 HAPROXY = """
@@ -112,7 +113,7 @@ def test_haproxy_follows_a_service_through_a_change_of_leader(three, spawn, tmp_
     def expect(ports):
         until(lambda: {request(address, "GET", "/").text for _ in range(12)} == set(ports))
 
-    member, address, config = three.followers()[0], f"127.0.0.1:{free_port()}", tmp_path / "config"
+    member, address, config = three.followers()[0], f"127.0.0.1:{reserve_port()}", tmp_path / "config"
     # That is more than the three records of a plain answer over UDP.
     ports = [add() for _ in range(5)]
     config.write_text(HAPROXY.format(dns=member.dns, address=address))

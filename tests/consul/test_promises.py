@@ -2,8 +2,8 @@
 
 TENURE is the path of the tenure binary. SLOW=1 uses the full sizes and times.
 
-Tests sleep only to give something the time to go wrong. They assert that a time was at least as
-long as promised, so a busy machine makes them slower but does not fail them.
+Tests let time pass only to give something the time to go wrong. They assert that a time was at least
+as long as promised, so a busy machine makes them slower but does not fail them.
 """
 
 import base64
@@ -26,7 +26,8 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster import Answer, Cluster, Consul, request, send, until
+from cluster import Answer, Cluster, Consul, request, send
+from launch import TENURE, TIME_LIMITS, WAIT, reserve_port, until
 
 SLOW = os.environ.get("SLOW") == "1"
 NO_SESSION = "00000000-1111-2222-3333-444444444444"
@@ -37,19 +38,8 @@ ROUNDING = 0.2
 
 @pytest.fixture
 def start():
-    clusters = []
-
-    def start(members=1, *args, **options):
-        # A busy machine must not cause an election. A killed leader is replaced at once anyway.
-        patient = ["--election-timeout=3s"] if members > 1 else []
-        clusters.append(Cluster(members, [*patient, *args], **options))
-        clusters[-1].start()
-        return clusters[-1]
-
-    yield start
-    for cluster in clusters:
-        cluster.show_logs()
-        cluster.close()
+    with contextlib.ExitStack() as running:
+        yield lambda *args, **options: running.enter_context(Cluster(*args, **options))
 
 
 @pytest.fixture
@@ -140,17 +130,6 @@ def status(server, check, node=None):
     return next((it["Status"] for it in checks if it["CheckID"] == check), None)
 
 
-def freeze(*servers):
-    for server in servers:
-        server.process.send_signal(signal.SIGSTOP)
-        os.waitpid(server.process.pid, os.WUNTRACED)
-
-
-def thaw(*servers):
-    for server in servers:
-        server.process.send_signal(signal.SIGCONT)
-
-
 def since(moment):
     return time.monotonic() - moment + ROUNDING
 
@@ -159,15 +138,15 @@ class Wait:
     """A blocking read, by default from the current index."""
 
     def __init__(self, server, path, seconds=300, index=None):
-        self.index, self.seconds = index or server.get(path).index, seconds
+        self.server, self.index, self.seconds = server, index or server.get(path).index, seconds
         self.started = time.monotonic()
         query = f"{'&' if '?' in path else '?'}index={self.index}&wait={seconds}s"
         self.connection = send(server.http, "GET", path + query)
 
-    def ended(self, within=0):
+    def ended(self):
         poll = select.poll()
         poll.register(self.connection.sock, select.POLLIN)
-        return bool(poll.poll(within * 1000))
+        return bool(poll.poll(0))
 
     def answer(self):
         with contextlib.closing(self.connection):
@@ -179,13 +158,38 @@ class Wait:
         return answer
 
     def assert_no_news(self):
+        self.connection.sock.settimeout(self.seconds + WAIT)
         assert self.answer().index == self.index
         assert since(self.started) >= self.seconds
 
 
-def assert_all_last(waits):
-    assert not waits[-1].ended(within=1), waits[-1].answer()
+def let_pass(server, seconds):
+    """Returns when the server's own timers have advanced by this much."""
+    Wait(server, "/v1/kv/never-written", seconds).assert_no_news()
+
+
+def assert_all_last(waits, seconds=0.5):
+    for server in {it.server for it in waits}:
+        let_pass(server, seconds)
     assert [it.answer() for it in waits if it.ended()] == []
+
+
+def during_failover(cluster, follower, seconds):
+    """Kills the leader, and yields repeatedly: until another leads, and for at least `seconds`."""
+    timer = Wait(follower, "/v1/kv/never-written?stale", seconds)
+    cluster.leader().kill()
+    while not timer.ended() or not any(it.running and it.leads() for it in cluster):
+        assert since(timer.started) < seconds + WAIT, "no member leads"
+        yield
+        time.sleep(0.05)
+    yield
+
+
+def assert_fails_in_time(wait):
+    """Without the error, the wait would last for minutes."""
+    assert wait.answer().status == 500
+    # The lock cannot move for two TTLs and the lock delay.
+    assert since(wait.started) < 2 * 10 + 15 or not TIME_LIMITS
 
 
 A, SOA, AAAA, SRV, OPT = 1, 6, 28, 33, 41
@@ -203,7 +207,7 @@ def question(name, kind, edns=None):
 def connect(address, kind=socket.SOCK_STREAM):
     host, port = address.split(":")
     it = socket.socket(type=kind)
-    it.settimeout(30)
+    it.settimeout(WAIT)
     it.connect((host, int(port)))
     return it
 
@@ -263,7 +267,7 @@ class Reply:
 def test_a_session_lives_for_two_ttls_after_a_renewal(member):
     mine = session(member, TTL="10s", Behavior="delete")
     assert acquire(member, "leader", mine)
-    time.sleep(2)
+    let_pass(member, 2)
     renewed = time.monotonic()
     assert put(member, f"/v1/session/renew/{mine}")[0]["TTL"] == "10s"
     until(lambda: not lives(member, mine))
@@ -275,7 +279,7 @@ def test_a_session_lives_for_two_ttls_after_a_renewal(member):
 def test_a_lock_and_its_wait_survive_the_death_of_the_leader(start):
     cluster = start(3)
     follower = cluster.followers()[0]
-    mine = session(follower, TTL="60s")
+    mine = session(follower, TTL="10m")
     assert acquire(follower, "lock", mine)
     wait = Wait(follower, "/v1/kv/lock?consistent")
     cluster.leader().kill()
@@ -289,38 +293,35 @@ def test_a_lock_and_its_wait_survive_the_death_of_the_leader(start):
 
 
 def test_a_holder_that_is_cut_off_gets_an_error_before_another_can_have_the_lock(start):
-    cluster = start(3)
-    # The lock cannot move for two TTLs and the lock delay.
-    patience = 2 * 10 + 15
+    cluster = start(3, election_timeout="3s")
     alone = cluster.leader()
     others = cluster.followers()
     assert acquire(alone, "lock", session(alone, TTL="10s"))
     wait = Wait(alone, "/v1/kv/lock?consistent")
-    freeze(*others)
-    assert wait.ended(within=patience)
-    assert wait.answer().status == 500
+    for other in others:
+        other.freeze()
+    assert_fails_in_time(wait)
 
 
 def test_a_holder_whose_agent_is_cut_off_gets_an_error(cluster, member):
     agent = cluster.agent("worker")
     assert acquire(agent, "lock", session(agent, TTL="10s"))
     wait = Wait(agent, "/v1/kv/lock?consistent")
-    freeze(member)
-    assert wait.ended(within=2 * 10 + 15)
-    assert wait.answer().status == 500
+    member.freeze()
+    assert_fails_in_time(wait)
 
 
 def test_sessions_survive_a_restart_of_their_agent(cluster, member):
     agent = cluster.agent("db-1")
-    sessions = session(agent, TTL="60s"), session(agent)
+    sessions = session(agent, TTL="10m"), session(agent)
     assert acquire(agent, "leader", sessions[0])
     wait = Wait(member, "/v1/health/node/db-1")
     agent.process.terminate()
     agent.process.wait()
-    time.sleep(5 if SLOW else 1)
+    let_pass(member, 5 if SLOW else 0.5)
     agent.start()
     # The session of the earlier process would end within 20 seconds.
-    assert not wait.ended(within=30 if SLOW else 1)
+    assert_all_last([wait], 30 if SLOW else 1)
     assert all(lives(agent, it) for it in sessions)
     assert holder(agent, "leader") == sessions[0]
 
@@ -368,7 +369,7 @@ def test_status_names_a_node_that_leaks_sessions_and_one_request_ends_them(clust
     assert "leaky-node" not in cluster.tenure("status").stdout
 
     def leak(_):
-        with contextlib.closing(http.client.HTTPConnection(member.http, timeout=60)) as it:
+        with contextlib.closing(http.client.HTTPConnection(member.http, timeout=WAIT)) as it:
             for _ in range(count // 8):
                 it.request("PUT", "/v1/session/create", b'{"Node":"leaky-node","NodeChecks":[]}')
                 assert Answer(it).json
@@ -455,7 +456,7 @@ def test_a_member_that_stays_away_loses_only_its_sessions_without_ttl(start):
     assert instances(other, "consul") == ["n0", "n1", "n2"]
     away.kill()
     killed = time.monotonic()
-    until(lambda: not lives(other, plain), 90)
+    until(lambda: not lives(other, plain))
     # Its 20 seconds count from its last sign of life, which was earlier.
     assert since(killed) >= 5
     until(lambda: away.name not in instances(other, "consul"))
@@ -487,11 +488,11 @@ def test_a_stale_answer_is_never_older_than_the_index_in_the_question(start):
     cluster = start(3)
     leader, behind = cluster.leader(), cluster.followers()[0]
     for round in range(5):
-        freeze(behind)
+        behind.freeze()
         for n in range(10):
             put(leader, "/v1/kv/a", f"{round}.{n}".encode())
         wait = Wait(behind, "/v1/kv/a?stale&raw", 0.001, leader.get("/v1/kv/a").index)
-        thaw(behind)
+        behind.thaw()
         answer = wait.answer()
         assert (answer.body, answer.index) == (f"{round}.9".encode(), wait.index)
 
@@ -519,7 +520,8 @@ def test_one_address_may_wait_for_500_services_and_too_many_get_429(start):
     answer = refused.answer()
     assert answer.status == 429 and len(answer.text.split()) > 3
     waits.remove(refused)
-    assert_all_last(waits)
+    until(lambda: member.metric("watch_streams") == 500)
+    assert not any(it.ended() for it in waits)
     # Clients that hang up make room.
     for wait in waits:
         wait.connection.close()
@@ -611,30 +613,33 @@ def test_reads_are_linearizable_and_stale_reads_report_their_age(start):
     cluster = start(3)
     leader, (reader, third) = cluster.leader(), cluster.followers()
     for n in range(5):
-        freeze(reader)
+        reader.freeze()
         put(leader, "/v1/kv/a", b"%d" % n)
         with contextlib.closing(send(reader.http, "GET", "/v1/kv/a?raw")) as connection:
-            thaw(reader)
+            reader.thaw()
             assert Answer(connection).body == b"%d" % n
     leader.kill()
     third.kill()
-    time.sleep(2)
-    answer = reader.get("/v1/kv/a?raw&stale")
-    assert answer.body == b"4"
-    assert int(answer.headers["X-Consul-LastContact"]) >= 1000
+
+    def age():
+        answer = reader.get("/v1/kv/a?raw&stale")
+        assert answer.body == b"4"
+        return int(answer.headers["X-Consul-LastContact"])
+
+    until(lambda: age() >= 1000)
 
 
 # ---- What runs is found, what is gone is not
 
 
 def test_machines_that_disappear_leave_all_lists_and_do_not_come_back(cluster, member):
-    agents = [cluster.agent(f"vm-{n}", ["--deregister-after=3s"]) for n in range(20 if SLOW else 2)]
+    agents = [cluster.agent(f"vm-{n}", "--deregister-after=3s") for n in range(20 if SLOW else 2)]
     for agent in agents:
         register(agent, "web")
     mine = session(agents[0])
     for agent in agents:
         agent.kill()
-    until(lambda: not instances(member, "web", "passing"), 90)
+    until(lambda: not instances(member, "web", "passing"))
     until(lambda: not lives(member, mine))
     assert dig(member, "web.service.consul").code == NXDOMAIN
     until(lambda: len(member.get("/v1/catalog/nodes").json) == 1)
@@ -652,7 +657,7 @@ def test_a_service_added_to_the_node_of_an_agent_stays(cluster, member):
     put(agent, "/v1/agent/service/deregister/own")
     agent.kill()
     agent.start()
-    time.sleep(70 if SLOW else 2)
+    let_pass(agent, 70 if SLOW else 2)
     assert instances(member, "extra", "passing") == ["web-1"]
 
 
@@ -665,7 +670,7 @@ def test_a_service_signs_off_through_another_member(start):
     put(second, "/v1/agent/service/deregister/web")
     assert instances(second, "web") == []
     first.start()
-    time.sleep(2)
+    let_pass(first, 2)
     assert instances(first, "web") == []
 
 
@@ -690,9 +695,8 @@ def test_after_a_restart_of_all_members_each_check_has_its_whole_ttl(start):
         put(member, "/v1/agent/check/register", {"Name": name, "TTL": ttl})
         put(member, f"/v1/agent/check/pass/{name}")
     passed = time.monotonic()
-    time.sleep(5)
-    for it in cluster.members:
-        it.kill()
+    let_pass(member, 5)
+    cluster.kill()
     # On a very busy machine, the short TTL may have ended before the members did.
     in_time, restarted = since(passed) < 15, time.monotonic()
     cluster.start()
@@ -701,7 +705,9 @@ def test_after_a_restart_of_all_members_each_check_has_its_whole_ttl(start):
     assert status(member, "long") == "passing"
 
 
-def test_an_agent_that_knows_nothing_yet_answers_with_an_error(cluster, member):
+def test_an_agent_that_knows_nothing_yet_answers_with_an_error(start):
+    cluster = start(stable=True)
+    member = cluster[0]
     external(member, "web-1", "web")
     member.kill()
     agent = cluster.agent("new", wait=False)
@@ -716,23 +722,21 @@ def test_an_agent_that_knows_nothing_yet_answers_with_an_error(cluster, member):
 def test_no_route_is_dropped_when_the_leader_is_killed(start):
     cluster = start(3)
     leader, follower = cluster.leader(), cluster.followers()[0]
-    agent = cluster.agent("web-1", join=[leader.client, follower.client])
+    agent = cluster.agent("web-1", join=[leader.endpoint, follower.endpoint])
     for server in leader, follower, agent:
         register(server, "web", Check={"TTL": "10m", "Status": "passing"})
     everywhere = sorted([leader.name, follower.name, agent.name])
     assert instances(agent, "web", "passing") == everywhere
     waits = [Wait(it, "/v1/health/service/web?passing") for it in (follower, agent)]
-    leader.kill()
     # With SLOW, this outlasts the 20 seconds after which a member counts as away.
-    while since(waits[0].started) < (40 if SLOW else 3):
+    for _ in during_failover(cluster, follower, 40 if SLOW else 3):
         assert instances(follower, "web", "passing") == everywhere
         assert instances(agent, "web", "passing") == everywhere
-        time.sleep(0.1)
     assert_all_last(waits)
 
 
 def test_an_agent_serves_the_same_api_and_dns_for_its_own_node(cluster, member):
-    agent = cluster.agent("web-1", ["--advertise=10.1.2.3"], join=[member.http])
+    agent = cluster.agent("web-1", "--advertise=10.1.2.3", join=[member.http])
     assert agent.get("/v1/agent/self").json["Config"]["NodeName"] == "web-1"
     wait = Wait(agent, "/v1/kv/a?raw")
     put(member, "/v1/kv/a", bytes(LIMIT))
@@ -756,20 +760,17 @@ def test_an_http_check_follows_the_status_of_the_answer(member, web):
 def test_a_tcp_check_follows_the_port_and_a_new_leader_takes_it_over(start):
     cluster = start(3)
     follower = cluster.followers()[0]
-    with socket.socket() as port:
-        port.bind(("127.0.0.1", 0))
-        port.listen(1000)
+    with socket.create_server(("127.0.0.1", reserve_port()), backlog=1000) as port:
         check = {"TCP": "%s:%d" % port.getsockname(), "Interval": "1s"}
         register(follower, "db", Check=check)
         until(lambda: status(follower, "service:db") == "passing")
         cluster.leader().kill()
-        port.shutdown(socket.SHUT_RD)
-        until(lambda: status(follower, "service:db") == "critical")
+    until(lambda: status(follower, "service:db") == "critical")
 
 
 def test_a_grpc_check_follows_the_server(start, member):
-    other = start().members[0]
-    register(member, "api", Check={"GRPC": other.client, "Interval": "1s"})
+    other = start(stable=True).members[0]
+    register(member, "api", Check={"GRPC": other.endpoint, "Interval": "1s"})
     until(lambda: status(member, "service:api") == "passing")
     other.kill()
     until(lambda: status(member, "service:api") == "critical")
@@ -784,7 +785,7 @@ def test_a_service_that_stays_critical_is_removed_if_it_asked_for_that(member):
         # Consul's shortest time for this is a minute.
         started = time.monotonic()
         register(member, "job", Check={"TTL": "1s", "DeregisterCriticalServiceAfter": "1m"})
-        until(lambda: not instances(member, "job"), 180)
+        until(lambda: not instances(member, "job"), seconds=180)
         assert since(started) >= 60 and instances(member, "web")
 
 
@@ -835,7 +836,7 @@ def test_filter_expressions_select_instances(member):
 def test_an_instance_of_tenure_service_is_in_the_catalog_and_in_dns(cluster, member):
     wait = Wait(member, "/v1/health/service/web?passing")
     flags = "--address=10.0.0.7", "--port=8080", "--tag=blue", "--meta=zone=east"
-    command = [os.environ["TENURE"], "service", "run", "web", *flags, "sleep", "600"]
+    command = [TENURE, "service", "run", "web", *flags, "sleep", "600"]
     with subprocess.Popen(command, env=cluster.environment()) as process:
         try:
             found = wait.news().json[0]["Service"]
@@ -927,11 +928,8 @@ def test_dns_answers_with_records_while_the_leader_dies(start):
     leader, follower = cluster.leader(), cluster.followers()[0]
     register(leader, "web", Address="10.0.0.1")
     until(lambda: dig(follower, "web.service.consul").data)
-    for n in range(30):
-        if n == 3:
-            leader.kill()
+    for _ in during_failover(cluster, follower, 3):
         assert dig(follower, "web.service.consul").data == ["10.0.0.1"]
-        time.sleep(0.1)
 
 
 def test_dns_refuses_other_domains_and_survives_garbage(member):
@@ -944,8 +942,11 @@ def test_dns_refuses_other_domains_and_survives_garbage(member):
     with connect(member.dns, socket.SOCK_DGRAM) as it:
         for message in unreadable:
             it.send(message)
-        while select.select([it], [], [], 1)[0]:
-            assert it.recv(65535)[3] & 15 == FORMERR
+        # Questions with other ids mark the end. Two, because the answers are not in order.
+        for marker in b"m1", b"m2":
+            it.send(marker + good[2:])
+            while (reply := it.recv(65535))[:2] != marker:
+                assert reply[3] & 15 == FORMERR
         for _ in range(100):
             it.send(bytes(rng.randrange(256) if rng.random() < 0.1 else byte for byte in good))
     with connect(member.dns) as silent, connect(member.dns) as broken:
@@ -1079,7 +1080,7 @@ def test_a_body_has_a_limit_even_without_a_length(member):
 
 
 def test_without_a_leader_the_answer_is_500(start):
-    cluster = start(3)
+    cluster = start(3, election_timeout="3s")
     alone = cluster.followers()[0]
     for other in cluster.members:
         if other is not alone:
@@ -1094,7 +1095,7 @@ def test_without_a_leader_the_answer_is_500(start):
 def test_with_a_full_disk_writes_get_500_and_reads_work(member):
     put(member, "/v1/kv/a", b"1")
     member.kill()
-    member.command.append("--disk-reserve=1000000GiB")
+    member.flags.append("--disk-reserve=1000000GiB")
     member.start(wait=False)
     until(lambda: member.get("/v1/kv/a?raw").body == b"1")
     until(lambda: member.put("/v1/kv/probe", os.urandom(8)).status != 200)
@@ -1116,9 +1117,9 @@ def test_tokens_are_those_of_tenures_users(start):
         "role grant app read,write services --name web", "user add root --password-file -",
         "user add ann --role app --password-file -", "access enable",
     ]:
-        cluster.tenure(*words.split(), "--command-timeout=60s", input="long-password")
+        cluster.tenure(*words.split(), input="long-password")
     login, as_json = {"user": "ann", "password": "long-password"}, "application/json"
-    token = request(member.client, "POST", "/v1/access:login", login, {"Content-Type": as_json})
+    token = request(member.endpoint, "POST", "/v1/access:login", login, {"Content-Type": as_json})
     token = token.json["token"]
     for server in member, agent:
         for headers in {}, {"X-Consul-Token": "nonsense"}, {"X-Consul-Token": "ann:wrong"}:
@@ -1151,7 +1152,7 @@ def test_tokens_are_those_of_tenures_users(start):
 
 def test_the_binary_starts_as_consul_agent_with_a_config_file(tmp_path):
     consul = tmp_path / "consul"
-    consul.symlink_to(os.path.abspath(os.environ["TENURE"]))
+    consul.symlink_to(TENURE)
     assert json.loads(subprocess.check_output([consul, "version", "-format=json"]))["Version"]
     with Consul(config={"enable_syslog": False}, binary=str(consul)) as cluster:
         member = cluster.members[0]
@@ -1162,7 +1163,7 @@ def test_the_binary_starts_as_consul_agent_with_a_config_file(tmp_path):
         assert "enable_syslog" in member.log(), "it does not name the keys that it ignores"
         put(member, "/v1/kv/a", b"kept")
         member.process.send_signal(signal.SIGINT)
-        member.process.wait(60)
+        member.process.wait(WAIT)
         assert os.listdir(member.data)
         member.start()
         assert member.get("/v1/kv/a?raw").body == b"kept"

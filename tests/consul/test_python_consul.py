@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 import consul
 import pytest
 
-from cluster import until
+from launch import WAIT, until
 
 
 @pytest.fixture
@@ -33,9 +33,9 @@ def test_a_read_waits_for_a_change(client):
     index, _ = client.kv.get("wait")
     assert client.kv.get("wait", index=index, wait="100ms")[0] == index
     with ThreadPoolExecutor() as pool:
-        waiting = pool.submit(client.kv.get, "wait", index=index, wait="60s")
+        waiting = pool.submit(client.kv.get, "wait", index=index, wait="10m")
         client.kv.put("wait", "2")
-        assert waiting.result()[1]["Value"] == b"2"
+        assert waiting.result(WAIT)[1]["Value"] == b"2"
 
 
 def test_sessions_and_locks(client, lone):

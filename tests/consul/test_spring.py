@@ -7,7 +7,8 @@ import os
 import subprocess
 from pathlib import Path
 
-from cluster import free_port, request, until
+from cluster import request
+from launch import reserve_port, until
 
 # Java starts faster and uses less of the processors this way.
 LIGHT = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx300m"]
@@ -35,11 +36,11 @@ def test_instances_register_are_found_and_leave(three, spawn, tmp_path):
     source = Path(__file__).parent / "spring/Shop.java"
     subprocess.run(["javac", "-cp", classes, "-d", tmp_path, source], check=True)
     # The server checks the first instance over HTTP, and the second sends heartbeats.
-    checked, beating = sorted([free_port(), free_port()])
+    checked, beating = sorted([reserve_port(), reserve_port()])
     first = start(checked, "health-check-interval=1s")
-    until(lambda: found(checked) == [checked], 300)
+    until(lambda: found(checked) == [checked], seconds=300)
     second = start(beating, "heartbeat.enabled=true", "heartbeat.ttl=10s")
-    until(lambda: found(checked) == found(beating) == [checked, beating], 300)
+    until(lambda: found(checked) == found(beating) == [checked, beating], seconds=300)
 
     three.leader().kill()
     three.leader()

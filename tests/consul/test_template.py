@@ -5,7 +5,7 @@ CONSUL_TEMPLATE is the path of the program.
 
 import os
 
-from cluster import until
+from launch import until
 from services import deregister, register, report
 
 TEMPLATE = """\

@@ -18,50 +18,48 @@ import pytest
 from playwright.sync_api import expect, sync_playwright
 
 import traffic
-from members import ENVIRONMENT, TENURE, WORKER, Cluster, Member
+from launch import TENURE, WAIT, environment
+from members import Cluster, Member
 from proxy import Proxy
+from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 from vanish import cut_off, networks
 
 FILES = os.environ.get("PAGE_FILES")
 SHOTS = os.environ.get("PAGE_SHOTS")
-# How long to wait for something, in ms. Long enough for a busy machine.
-SOON = 60_000
+# How long to wait for something, in ms.
+SOON = 1_000 * WAIT
 expect.set_options(timeout=SOON)
 # Names and addresses that the browser resolves to this machine.
 NAMES = "MAP tenure.example.com 127.0.0.1, MAP 10.0.0.5 127.0.0.1"
+# The page's calls only time out when a test calls `expire` on their signal.
+NO_TIMEOUTS = """
+AbortSignal.timeout = () => {
+  const control = new AbortController();
+  return Object.assign(control.signal, { expire: () => control.abort(new DOMException("", "TimeoutError")) });
+};
+"""
+CHROMIUM = {"executable_path": "/usr/bin/chromium", "args": ["--no-sandbox", f"--host-resolver-rules={NAMES}"]}
 KINDS = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 
 @pytest.fixture(scope="session")
 def cluster():
     """Three members with the traffic of a small shop, see traffic.py."""
-    cluster = Cluster()
-    try:
-        traffic.fill(cluster.start())
+    with Cluster() as cluster:
+        traffic.fill(cluster)
         yield cluster
-    finally:
-        cluster.close()
 
 
 @pytest.fixture
 def member():
     """A single new member."""
-    member = Member()
-    try:
-        yield member.start().ready()
-    finally:
-        member.close()
+    with Member() as member:
+        yield member
 
 
-@contextlib.contextmanager
 def reachable():
-    """A single member without a label, which other machines can reach."""
-    member = Member("--insecure", label="")
-    member.flags[member.flags.index("--listen") + 1] = f"0.0.0.0:{member.port}"
-    try:
-        yield member.start().ready()
-    finally:
-        member.close()
+    """A single member without a label, which other machines can reach. It keeps its address."""
+    return Member("--insecure", label="", host="0.0.0.0", stable=True)
 
 
 @pytest.fixture
@@ -73,7 +71,7 @@ def far():
 @pytest.fixture(scope="session")
 def vanished():
     """A member whose browsers were cut off, and when that happened: see vanish.py."""
-    with reachable() as member, cut_off(member, WORKER) as when:
+    with reachable() as member, cut_off(member) as when:
         yield member, when
 
 
@@ -87,9 +85,7 @@ def front():
 @pytest.fixture(scope="session")
 def chromium():
     with sync_playwright() as playwright:
-        browser = playwright.chromium.launch(
-            executable_path="/usr/bin/chromium", args=["--no-sandbox", f"--host-resolver-rules={NAMES}"]
-        )
+        browser = playwright.chromium.launch(**CHROMIUM)
         yield browser
         browser.close()
 
@@ -114,6 +110,7 @@ class Browser:
             **{"viewport": {"width": 1280, "height": 800}, "locale": "en-GB", "reduced_motion": "reduce", **options}
         )
         context.set_default_timeout(SOON)
+        context.add_init_script(NO_TIMEOUTS)
         context.on(
             "console",
             lambda message: (
@@ -229,14 +226,14 @@ def shell():
     """Runs a copied command line, and returns its output."""
 
     def run(line):
-        path = f"{TENURE.parent}:{os.environ['PATH']}"
+        path = f"{os.path.dirname(TENURE)}:{os.environ['PATH']}"
         return subprocess.run(
             ["bash", "-c", line],
             capture_output=True,
             text=True,
             check=True,
-            timeout=60,
-            env={**ENVIRONMENT, "PATH": path},
+            timeout=WAIT,
+            env=environment(PATH=path),
         ).stdout
 
     return run
@@ -249,11 +246,3 @@ def pytest_configure(config):
         made = networks(config.getoption("numprocesses", None) or 1)
         made.__enter__()
         config.add_cleanup(lambda: made.__exit__(None, None, None))
-
-
-def pytest_unconfigure(config):
-    """Prints the numbers of passed and failed tests as the last line."""
-    reporter = config.pluginmanager.get_plugin("terminalreporter")
-    if reporter and not config.option.collectonly:
-        number = lambda *names: sum(len(reporter.stats.get(name, [])) for name in names)
-        print(f"{number('passed')} passed, {number('failed', 'error')} failed")

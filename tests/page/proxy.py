@@ -5,7 +5,7 @@ import socket
 import subprocess
 import tempfile
 
-from members import free_ports, until
+from launch import reserve_port, until
 
 CONFIG = """
 daemon off; master_process off; pid {folder}/pid; error_log {folder}/errors; {user}
@@ -23,7 +23,7 @@ class Proxy:
     """`servers` are server blocks of nginx. `{port}` becomes a free port, and `{folder}` a folder with `cert` and `key` if `tls` is set."""
 
     def __init__(self, servers, tls=False):
-        self.port = free_ports(1)[0]
+        self.port = reserve_port()
         self.folder = tempfile.TemporaryDirectory(prefix="tenure-proxy-")
         folder = pathlib.Path(self.folder.name)
         if tls:
@@ -53,7 +53,7 @@ class Proxy:
         user = "user root;" if folder.owner() == "root" else ""
         (folder / "conf").write_text(CONFIG.format(folder=folder, servers=servers, user=user))
         self.process = subprocess.Popen(["nginx", "-p", folder, "-c", folder / "conf"], stderr=subprocess.DEVNULL)
-        until(self.answers, f"nginx listens; see {folder}/errors", seconds=10)
+        until(self.answers, f"nginx to listen; see {folder}/errors")
 
     def answers(self):
         assert self.process.poll() is None, pathlib.Path(self.folder.name, "errors").read_text()
@@ -71,4 +71,4 @@ class Proxy:
 
 def below(member, prefix="/ops/tenure/", more="", listen=""):
     """A server block that serves a member under a prefix, with the defaults of nginx."""
-    return f"server {{ listen 127.0.0.1:{{port}}{listen}; {more} location {prefix} {{ proxy_pass http://{member.address}/; }} }}"
+    return f"server {{ listen 127.0.0.1:{{port}}{listen}; {more} location {prefix} {{ proxy_pass http://{member.endpoint}/; }} }}"

@@ -6,7 +6,8 @@ import re
 import pytest
 from playwright.sync_api import expect
 
-from members import Member, Refused, until
+from launch import until
+from members import HOUR, Member, Refused
 from test_actions import thing
 from test_views import found_by_axe
 
@@ -38,16 +39,13 @@ def guard(member):
 @pytest.fixture(scope="module")
 def guarded():
     """A member with users and some locks."""
-    member = Member(label="vault")
-    try:
-        guard(member.start().ready())
-        session = member.call("sessions:create", ttl_ms=600_000, name="web-1")["id"]
+    with Member(label="vault") as member:
+        guard(member)
+        session = member.call("sessions:create", ttl_ms=HOUR, name="web-1")["id"]
         for name in ("shop/order", "bank/transfer"):
             member.call("locks:acquire", name=name, session=session)
         member.put("shop/key", "secret")
         yield member
-    finally:
-        member.close()
 
 
 def enter(page, user, password):
@@ -130,7 +128,7 @@ def test_all_tabs_share_a_login_and_let_go_of_it(guarded, browser):
         assert "shop/" not in page.locator("main").inner_text()
         assert page.evaluate("[sessionStorage.length, localStorage.length, document.cookie]") == [0, 0, ""]
     secret = token.split('"token":"')[1].split('"')[0]
-    until(lambda: not takes(guarded, secret), "a copy of the token has ended, too")
+    until(lambda: not takes(guarded, secret), "a copy of the token to end, too")
     enter(second, *ANN)
     expect(first.locator("#locks")).to_contain_text("shop/order")
     assert not [url for url in urls if secret[:20] in url]
@@ -203,7 +201,7 @@ def test_a_team_is_in_its_own_namespace(guarded, browser):
         "locks:acquire",
         name="deploy",
         namespace="team-b",
-        session=guarded.call("sessions:create", ttl_ms=600_000, name="b", namespace="team-b")["id"],
+        session=guarded.call("sessions:create", ttl_ms=HOUR, name="b", namespace="team-b")["id"],
     )
     page = opened(browser, guarded.url, "locks", BOB)
     expect(page.locator("#locks")).to_contain_text("deploy")
@@ -240,18 +238,26 @@ def test_the_login_is_for_everybody(look, guarded, browser, shot):
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
-def test_a_login_is_renewed_while_the_page_is_open(browser):
-    browser.expects("ERR_")  # The member ends before the browser does.
-    member = Member("--auth-token-ttl", "3s")
-    try:
-        guard(member.start().ready())
-        page = opened(browser, member.url, "locks")
-        before = page.evaluate("Object.values(sessionStorage).join()")
-        page.wait_for_function("before => Object.values(sessionStorage).join() !== before", arg=before)
-        page.wait_for_timeout(3_000)
-        assert page.locator("#login").count() == 0
-    finally:
-        member.close()
+def test_a_login_is_renewed_while_the_page_is_open(guarded, browser):
+    """The page believes that its first token is about to expire."""
+    context, first = browser.context(), {}
+
+    def shorten(route):
+        response = route.fetch()
+        first.update(response.json())
+        route.fulfill(response=response, json={**first, "ttl_ms": "300"})
+
+    context.route("**/v1/access:login", shorten, times=1)
+    page = opened(browser, guarded.url, "locks", context=context)
+    assert first["ttl_ms"] == str(HOUR)
+
+    def is_renewed(response):
+        token = response.request.headers.get("authorization")
+        return "/v1/locks" in response.url and token not in (None, f"Bearer {first['token']}")
+
+    assert page.wait_for_event("response", is_renewed).ok
+    assert first["token"] not in page.evaluate("Object.values(sessionStorage).join()")
+    assert page.locator("#login").count() == 0
 
 
 # ---- Users, roles, namespaces ----

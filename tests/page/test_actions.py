@@ -6,7 +6,8 @@ import pytest
 from playwright.sync_api import expect
 
 import traffic
-from members import until
+from launch import until
+from members import HOUR
 
 ACTIONS = []
 
@@ -152,7 +153,7 @@ def waiting_job_is_cancelled(shop, name):
 @action("Cancel", reason="it hangs", force=True)
 def running_job_is_cancelled(shop, name):
     (job,) = enqueue(shop, name, {"payload": "a"})
-    shop.call("queues:receive", queues=[name], worker="w")
+    shop.call("queues:receive", queues=[name], worker="w", visibility_ms=HOUR)
     yield thing("work", "job", job)
     assert state_of(shop, job) == "cancelled"
 
@@ -271,7 +272,7 @@ def pool_is_restocked(shop, name):
 @action("Cancel")
 def hold_is_cancelled(shop, name):
     shop.call("pools:create", name=name, capacity=1)
-    shop.call("reservations:reserve", pool=name, quantity=1, owner_id="ann")
+    shop.call("reservations:reserve", pool=name, quantity=1, hold_ms=HOUR, owner_id="ann")
     yield thing("data", "pool", name)
     assert shop.call("pools:get", name=name)["pool"]["held"] == "0"
 
@@ -281,7 +282,7 @@ def hold_is_cancelled(shop, name):
 
 def instance(shop, name):
     shop.call(
-        "services:register", service=name, instance="one", address="10.0.0.1", port=80, check={"ttl_ms": 3_600_000}
+        "services:register", service=name, instance="one", address="10.0.0.1", port=80, check={"ttl_ms": HOUR}
     )
     return thing("services", "service", name)
 
@@ -312,14 +313,14 @@ def instance_is_removed(shop, name):
 
 @action("End session")
 def session_is_ended(shop, name):
-    session = shop.call("sessions:create", ttl_ms=60_000, name=name)["id"]
+    session = shop.call("sessions:create", ttl_ms=HOUR, name=name)["id"]
     yield thing("cluster", "session", session)
     assert all(one["id"] != session for one in shop.get("sessions", limit=1_000)["sessions"])
 
 
 def test_another_member_leads(cluster, person, shell):
     for way in ("button", "command"):
-        leader = cluster.leader
+        leader = cluster.leader()
         follower = next(member for member in cluster.members if member is not leader)
         page = person.at(follower.url, "cluster")
         expect(page.locator("#members tr", has_text=leader.name).get_by_role("button")).to_have_count(0)
@@ -329,5 +330,5 @@ def test_another_member_leads(cluster, person, shell):
         else:
             shell(page.locator("dialog .shell").inner_text())
             page.get_by_role("button", name="Close").click()
-        until(lambda: cluster.leader is not leader, "another member is the leader")
+        until(lambda: cluster.leader() is not leader, "another member to lead")
         person.leave(follower.url)

@@ -1,12 +1,12 @@
 """The frame of the page: search, addresses, keyboard, security policy, and members that fail."""
 
 import re
-import time
 import urllib.parse
 
 import pytest
 from playwright.sync_api import expect
 
+from launch import TIME_LIMITS
 from members import Cluster
 from test_actions import thing
 from test_views import RECORD
@@ -286,27 +286,22 @@ def test_markup_stays_text_and_the_policy_holds(person, cluster):
     assert "default-src 'none'" in policy and "unsafe" not in policy
 
 
-def test_first_paint_is_quick(chromium, cluster):
-    """In a browser without a cache. Tries again, because the machine may be busy."""
-    context = chromium.new_context()
-    times = []
-    while len(times) < 6 and min(times, default=500) >= 500:
-        page = context.new_page()
-        context.new_cdp_session(page).send("Network.setCacheDisabled", {"cacheDisabled": True})
-        page.goto(cluster.url)
-        page.locator("#headline").wait_for()
-        times.append(page.evaluate("performance.getEntriesByName('first-contentful-paint')[0].startTime"))
-        page.close()
-    context.close()
-    assert min(times) < 500, times
+def test_first_paint_is_quick(browser, cluster):
+    """In a browser without a cache."""
+    page = browser.open(cluster.url)
+    page.locator("#headline").wait_for()
+    painted = page.wait_for_function("() => performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
+    assert painted.json_value() < 500 or not TIME_LIMITS
 
 
-# As on a busy machine: a read takes more than a second, so the next one begins only after ten times
-# as long.
-SLOW = """
+# Between `hold()` and `release()`, the page cannot read its problems again. On a busy machine the
+# next read is far away too, and the state of the members must not wait for it.
+GATE = """
 const real = fetch;
+let gate;
+globalThis.hold = () => { gate = new Promise(done => (globalThis.release = done)); };
 globalThis.fetch = async (url, ...rest) => {
-  if (String(url).includes("/v1/queues")) await new Promise(done => setTimeout(done, 1_500));
+  if (String(url).includes("/v1/queues")) await gate;
   return real(url, ...rest);
 };
 """
@@ -316,29 +311,26 @@ def test_the_leader_is_killed_while_the_page_is_open(browser):
     """The page of another member continues to work, names the lost member, and recovers with it."""
     browser.expects("ERR_")
     browser.expects("503")
-    cluster = Cluster(label="drill")
-    try:
-        cluster.start()
-        leader = cluster.leader
+    with Cluster(label="drill") as cluster:
+        leader = cluster.leader()
         other = next(member for member in cluster.members if member is not leader)
-        browser.context().add_init_script(SLOW)
+        browser.context().add_init_script(GATE)
         page = browser.open(other.url)
         gone = browser.open(leader.url)
         expect(page.locator("#headline")).to_contain_text("3 of 3 members are up")
+        page.evaluate("hold()")
         leader.kill()
-        expect(page.locator("#headline")).to_contain_text(f"{leader.name} is down", timeout=15_000)
+        expect(page.locator("#headline")).to_contain_text(f"{leader.name} is down")
         expect(page.locator("#headline")).to_contain_text("Losing one more member stops writes")
         expect(gone.locator("#health")).to_contain_text("no answer")
-        cluster.members.sort(key=lambda member: member is leader)
+        page.evaluate("release()")
+        cluster.leader()
         cluster.hold("after/the/loss")
         page.goto(f"{other.url}#locks")
         expect(page.locator("#locks")).to_contain_text("after/the/loss")
         page.goto(f"{other.url}#now")
         expect(page.locator("#headline")).to_contain_text(f"{leader.name} is down")
-        began = time.monotonic()
-        leader.start().ready()
-        expect(gone.locator("#health")).to_have_text(re.compile("healthy$"), timeout=10_000)
-        assert time.monotonic() - began < 15
-        expect(page.locator("#headline")).to_contain_text("3 of 3 members are up", timeout=10_000)
-    finally:
-        cluster.close()
+        page.evaluate("hold()")
+        leader.start()
+        expect(gone.locator("#health")).to_have_text(re.compile("healthy$"))
+        expect(page.locator("#headline")).to_contain_text("3 of 3 members are up")

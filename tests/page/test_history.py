@@ -27,7 +27,7 @@ def test_who_had_the_lock_and_who_took_it_away(member, browser):
     member.call("access:disable")
     member.token = None
     member.kill()
-    member.start().ready()
+    member.start()
     granted = int(member.call("locks:get", name="backup")["lock"]["events"][0]["unix_ms"])
     granted = datetime.datetime.fromtimestamp(granted / 1_000, datetime.UTC)
 

@@ -8,7 +8,8 @@ from playwright.sync_api import expect
 
 import traffic
 from conftest import Browser
-from members import Member, until
+from launch import until
+from members import Member
 from test_actions import enqueue, thing
 from test_meaning import closed, submit
 from test_views import found_by_axe
@@ -19,16 +20,12 @@ PHONE = {"width": 390, "height": 844}
 @pytest.fixture(scope="module")
 def shop():
     """A member with more locks than one page of the API has. Only the last lock has a waiter."""
-    member = Member()
-    try:
-        member.start().ready()
+    with Member() as member:
         metadata = {"host": "web-1.example.com", "command": "/usr/bin/python3 /opt/shop/run.py" + " --flag" * 30}
         holder, waiter = (member.call("sessions:create", ttl_ms=3_600_000, metadata=metadata)["id"] for _ in range(2))
         run_all(member, [{"lock_acquire": {"name": f"lock/{at:04}", "session": holder}} for at in range(1_100)])
         member.wait("locks:acquire", name="lock/1099", session=waiter, forever=True)
         yield member
-    finally:
-        member.close()
 
 
 @pytest.fixture(scope="module")
@@ -183,8 +180,6 @@ def test_a_lost_answer_is_unknown_until_the_retry(shop, reader):
         sent.append(route)
         held.append(route) if len(sent) == 2 else route.fallback()
 
-    # The held call must not time out on a busy machine.
-    page.evaluate("() => { AbortSignal.timeout = () => undefined }")
     page.route("**/v1/batch", lose_second)
     page.locator(".tools button", has_text="Delete 250 keys").click()
     page.get_by_label("Type 250 to confirm").fill("250")
@@ -193,7 +188,7 @@ def test_a_lost_answer_is_unknown_until_the_retry(shop, reader):
     expect(dialog.get_by_role("progressbar")).to_have_attribute("value", "100")
     assert found_by_axe(page, "dialog") == []
     # Routes are only handled during calls to the browser.
-    until(lambda: page.evaluate("true") and held, "the second batch is sent")
+    until(lambda: page.evaluate("true") and held, "the second batch")
     held[0].fetch()
     held[0].abort()
     expect(dialog.get_by_role("alert")).to_contain_text(

@@ -5,7 +5,8 @@ import re
 from playwright.sync_api import expect
 
 import traffic
-from members import until
+from launch import until
+from members import HOUR
 from proxy import below
 from test_actions import dead_jobs, enqueue, state_of, thing
 
@@ -27,7 +28,7 @@ def test_only_what_the_filter_shows_is_deleted(cluster, person):
     """Exactly the jobs that the dialog counts are deleted. A job that dies meanwhile stays."""
     many = enqueue(cluster, "swept", *({"payload": "old", "ttl_ms": 1} for _ in range(60)))
     few = dead_jobs(cluster, "swept", *["no such mailbox"] * 12)
-    until(lambda: cluster.call("queues:get", name="swept")["queue"]["dead"] == "72", "all are dead")
+    until(lambda: cluster.call("queues:get", name="swept")["queue"]["dead"] == "72", "all to die")
     page = person.at(cluster.url, thing("work", "queue", "swept") + "&tab=dead")
     page.get_by_label("Only reasons that contain").fill("no such mailbox")
     page.keyboard.press("Enter")
@@ -207,7 +208,7 @@ def test_a_text_is_not_lost_by_one_key(cluster, person):
     dialogs = []
     page.once("dialog", lambda dialog: (dialogs.append(dialog.type), dialog.dismiss()))
     page.evaluate("setTimeout(() => location.reload())")
-    until(lambda: page.evaluate("1") and dialogs, "the browser asks for a confirmation")
+    until(lambda: page.evaluate("1") and dialogs, "the browser to ask for a confirmation")
     assert dialogs == ["beforeunload"]
     expect(text).to_have_value("an hour of work")
     page.keyboard.press("Escape")
@@ -224,7 +225,7 @@ def test_a_question_that_is_closed_too_early(cluster, person):
     held = []
     page.route("**/v1/kv:delete", held.append, times=1)
     submit(page)
-    until(lambda: page.wait_for_timeout(10) or held, "the page sends the call")
+    until(lambda: page.wait_for_timeout(10) or held, "the call")
     page.keyboard.press("Escape")
     closed(page)
     held[0].continue_()
@@ -281,7 +282,7 @@ def test_an_answer_that_comes_too_late_changes_nothing(cluster, browser):
         lambda route: held.append(route) if "late/a" in route.request.post_data else route.continue_(),
     )
     page.locator("#locks").get_by_role("link", name="late/a").click()
-    until(lambda: page.wait_for_timeout(10) or held, "the page reads A")
+    until(lambda: page.wait_for_timeout(10) or held, "the read of A")
     page.locator("#locks").get_by_role("link", name="late/b").click()
     page.locator("#open").get_by_text("holds it for").wait_for()
     with page.expect_response(lambda answer: "late/a" in (answer.request.post_data or "")):
@@ -338,7 +339,7 @@ def test_strange_names_through_a_proxy(cluster, front, browser):
 
 def test_the_session_of_a_key_stays(cluster, person):
     person.expects("404")  # The page reads the key once more after its session has ended.
-    session = cluster.call("sessions:create", ttl_ms=60_000, name="web-7")["id"]
+    session = cluster.call("sessions:create", ttl_ms=HOUR, name="web-7")["id"]
     cluster.call("kv:put", key="with/session", value="old", session=session)
     page, text = edited(person, cluster, "with/session")
     text.fill("new")
@@ -435,7 +436,7 @@ def test_a_key_that_ended_with_its_session_while_it_was_edited(cluster, person):
     """The text can still be saved."""
     person.expects("412")
     person.expects("410")
-    session = cluster.call("sessions:create", ttl_ms=60_000, name="short")["id"]
+    session = cluster.call("sessions:create", ttl_ms=HOUR, name="short")["id"]
     cluster.call("kv:put", key="ended", value="before", session=session)
     page, text = edited(person, cluster, "ended")
     text.fill("mine")

@@ -6,6 +6,7 @@ import struct
 import pytest
 from playwright.sync_api import expect
 
+from launch import WAIT
 from members import Member
 from test_views import found_by_axe
 
@@ -19,10 +20,9 @@ def sized(data):
 @pytest.fixture
 def tree():
     """A member with one client of ZooKeeper, which has created some nodes and watches one."""
-    member = Member("--zookeeper", "127.0.0.1:0", "--zookeeper-max-session-timeout", "10m")
-    try:
-        host, port = member.start().ready().get("status")["zookeeper"]["address"].split(":")
-        with socket.create_connection((host, int(port)), timeout=60) as client, client.makefile("rb") as answers:
+    with Member("--zookeeper", "127.0.0.1:0", "--zookeeper-max-session-timeout", "10m") as member:
+        address = "127.0.0.1", member.port_of("--zookeeper")
+        with socket.create_connection(address, timeout=WAIT) as client, client.makefile("rb") as answers:
 
             def ask(request):
                 client.sendall(sized(request))
@@ -39,8 +39,6 @@ def tree():
                 assert ask(create)[12:16] == bytes(4)
             ask(struct.pack("!ii", 2, 3) + sized(b"/kafka") + b"\1")
             yield member
-    finally:
-        member.close()
 
 
 def test_from_the_status_to_a_node_and_its_session(tree, browser, shot, shell):

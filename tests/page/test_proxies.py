@@ -3,20 +3,17 @@
 import json
 import pathlib
 import re
-import urllib.request
 
 import pytest
 from playwright.sync_api import expect
 
-from conftest import serve_files
-from members import free_ports
+import traffic
+from conftest import CHROMIUM, SOON, serve_files
+from launch import reserve_port, until
+from members import HOUR, Cluster
 from proxy import below
 from test_actions import thing
 from test_meaning import closed, submit
-
-# Some browsers are cut off before these tests. test_scale.py checks later that nothing of them is
-# left.
-pytestmark = pytest.mark.usefixtures("vanished")
 
 # The disk of this machine may be nearly full.
 WORKS = re.compile("(healthy|degraded)$")
@@ -34,12 +31,6 @@ PLACES = [
 ]
 
 
-def streams(member):
-    """Open streams of a member, by its metrics."""
-    text = urllib.request.urlopen(f"{member.url}metrics").read().decode()
-    return int(re.search(r"^tenure_watch_streams (\d+)", text, re.M)[1])
-
-
 def release(page, cluster, name):
     """Releases a lock by force, in a page that shows its details."""
     page.get_by_role("button", name="Force release").click()
@@ -49,40 +40,48 @@ def release(page, cluster, name):
     assert not cluster.call("locks:get", name=name)["lock"]["holders"]
 
 
-def test_ten_tabs_of_one_browser(cluster, browser):
+@pytest.fixture
+def shop():
+    """A member with traffic. No other test has opened a stream to it."""
+    with Cluster(1) as shop:
+        traffic.fill(shop)
+        yield shop
+
+
+def test_ten_tabs_of_one_browser(shop, browser):
     """Browsers open only six connections with HTTP/1.1. All tabs share one stream, so calls are not blocked."""
-    member = cluster.members[1]
-    before = streams(member)
-    cluster.hold("ten/tabs")
+    member = shop[0]
+    shop.hold("ten/tabs")
     context = browser.context()
     pages = [context.new_page() for _ in PLACES]
     for page, place in zip(pages, PLACES):
         page.goto(f"{member.url}#{place}", wait_until="commit")
     for page in pages:
         expect(page.locator("#health")).to_have_text(WORKS)
-    assert streams(member) == before + 1
+    # A page reads its first status without the stream.
+    until(lambda: member.metric("watch_streams"), "the stream")
     page = pages[4]
     page.bring_to_front()
     page.goto(f"{member.url}#{thing('locks', 'lock', 'ten/tabs')}")
-    release(page, cluster, "ten/tabs")
+    release(page, shop, "ten/tabs")
+    assert member.metric("watch_streams") == 1
     for page in pages[1:]:
         page.close()
     expect(pages[0].locator("#health")).to_have_text(WORKS)
 
 
-def test_a_browser_that_may_keep_nothing(member, chromium, tmp_path):
+def test_a_browser_that_may_keep_nothing(far, chromium, tmp_path):
     """If the user forbids storage, shared workers are missing, too, and the page has its own stream."""
     settings = tmp_path / "Default" / "Preferences"
     settings.parent.mkdir()
     settings.write_text(json.dumps({"profile": {"default_content_setting_values": {"cookies": 2}}}))
-    context = chromium.browser_type.launch_persistent_context(
-        tmp_path, executable_path="/usr/bin/chromium", args=["--no-sandbox"]
-    )
+    context = chromium.browser_type.launch_persistent_context(tmp_path, **CHROMIUM)
+    context.set_default_timeout(SOON)
     serve_files(context)
     page = context.new_page()
-    page.goto(member.url)
+    page.goto(far.url)
     expect(page.locator("#health")).to_have_text(WORKS)
-    member.kill()
+    far.kill()
     expect(page.locator("#trouble")).to_contain_text("This member does not answer: it cannot be reached.")
     context.close()
 
@@ -129,7 +128,7 @@ def test_a_proxy_that_passes_the_public_name_on(cluster, front, browser):
 
 def test_plain_http_from_another_machine(far, browser):
     """Without a secure context, `navigator.clipboard` and `randomUUID` are missing. No request may use https."""
-    session = far.call("sessions:create", ttl_ms=60_000, name="web-1")["id"]
+    session = far.call("sessions:create", ttl_ms=HOUR, name="web-1")["id"]
     token = far.call("locks:acquire", name="far", session=session)["token"]
     context = browser.context()
     # The browser does not let pages from `serve_index` call this machine.
@@ -157,12 +156,22 @@ BUILD = """server {{ listen 127.0.0.1:{port}; types {{ text/javascript js; text/
   location = / {{ root {web}; try_files /index.html =404; sub_filter BUILD {build}; sub_filter_once off; add_header Cache-Control no-cache; }}
   location /v1/ {{ proxy_pass http://{member}; }} }}"""
 
+# The timers of the first page wait for `release()`, so that it does not reload before the test has
+# seen it.
+HELD_TIMERS = """
+if (!sessionStorage.getItem("loaded")) {
+  const [real, released] = [setTimeout, new Promise(done => (globalThis.release = done))];
+  globalThis.setTimeout = (next, ms) => released.then(() => real(next, ms));
+}
+sessionStorage.setItem("loaded", "yes");
+"""
+
 
 def test_an_upgrade_behind_a_balancer(cluster, front, browser):
     """Two members with different builds answer in turn. The page reports this, and then loads with all files of one build."""
     browser.expects("404")
     browser.expects("MIME type")
-    ports, member = free_ports(2), cluster.members[0].address
+    ports, member = [reserve_port(), reserve_port()], cluster.members[0].endpoint
     builds = "".join(
         BUILD.format(port=port, build=build, web=WEB, member=member) for port, build in zip(ports, ("old", "new"))
     )
@@ -173,9 +182,11 @@ def test_an_upgrade_behind_a_balancer(cluster, front, browser):
     context = browser.context()
     context.unroute_all()
     page = context.new_page()
+    page.add_init_script(HELD_TIMERS)
     page.goto(f"http://127.0.0.1:{port}/#locks")
     page.get_by_text("being upgraded").wait_for()
     assert page.locator("#list").count() == 0
+    page.evaluate("release()")
     page.locator("#locks").wait_for()
     files = page.evaluate(
         "performance.getEntriesByType('resource').map(one => one.name.split('/ui/')[1]).filter(Boolean)"
@@ -220,8 +231,8 @@ def test_a_member_that_restarts_behind_a_proxy(far, front, browser):
     far.kill()
     expect(page.locator("#health")).to_have_text(re.compile("no answer$"))
     page.get_by_text("This data is old").wait_for()
-    far.start().ready()
-    expect(page.locator("#health")).to_have_text(WORKS, timeout=10_000)
+    far.start()
+    expect(page.locator("#health")).to_have_text(WORKS)
     far.put("after", "the restart")
     page.get_by_role("link", name="after").wait_for()
     assert page.evaluate("window.mark") == 1
@@ -237,7 +248,7 @@ def test_the_login_of_a_proxy_ends(answer, member, front, browser):
     """The page offers the login of the proxy, and continues after it."""
     browser.expects("Failed to load resource")
     # As with most proxies, the open stream continues, and only new requests need a login.
-    proxy = front(LOGIN.format(answer=answer, member=member.address))
+    proxy = front(LOGIN.format(answer=answer, member=member.endpoint))
     page = browser.open(f"http://127.0.0.1:{proxy.port}/", "locks")
     ended = pathlib.Path(proxy.folder.name, "ended")
     ended.touch()

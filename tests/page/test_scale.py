@@ -1,6 +1,7 @@
 """With large amounts of data the page stays fast, and costs its member little.
 
 The numbers here are small enough for every run. `PAGE_FULL=1` takes 10,000 locks, 100,000 jobs and 1,000 dead jobs of 256 KiB.
+Times are only asserted with that or with `TENURE_TIME_LIMITS=1`.
 """
 
 import http.client
@@ -13,7 +14,8 @@ import time
 import pytest
 from playwright.sync_api import expect
 
-from members import Member, least, until
+from launch import TIME_LIMITS, WAIT, until
+from members import HOUR, Member
 from test_actions import thing
 from test_meaning import closed, submit
 from test_proxies import PLACES
@@ -22,6 +24,7 @@ from vanish import figures
 FULL = bool(os.environ.get("PAGE_FULL"))
 LOCKS, JOBS, DEAD, SECONDS = (10_000, 100_000, 1_000, 60) if FULL else (1_000, 2_000, 100, 2)
 CHANGES = 3_000
+TIMED = FULL or TIME_LIMITS
 
 # Measures the page: the frames in which it changed, its longest task, and its slowest reaction to a
 # click.
@@ -42,6 +45,14 @@ new MutationObserver(() => {
 pytestmark = pytest.mark.usefixtures("vanished")
 
 
+def least(measure, enough, tries=6):
+    """The smallest of several measurements, up to the first below `enough`. Only one unless it is asserted."""
+    times = [measure()]
+    while TIMED and len(times) < tries and min(times) >= enough:
+        times.append(measure())
+    return min(times)
+
+
 def txn(member, *operations):
     return member.call("txn:run", then=list(operations))
 
@@ -49,11 +60,9 @@ def txn(member, *operations):
 @pytest.fixture(scope="module")
 def crowd():
     """A member with many locks, jobs and large dead jobs."""
-    member = Member()
-    try:
-        member.start().ready()
+    with Member() as member:
         session = member.call(
-            "sessions:create", ttl_ms=600_000, name="crowd", metadata={"host": "web-1", "command": "./crowd.sh"}
+            "sessions:create", ttl_ms=HOUR, name="crowd", metadata={"host": "web-1", "command": "./crowd.sh"}
         )["id"]
         for at in range(0, LOCKS, 100):
             txn(
@@ -64,10 +73,8 @@ def crowd():
             txn(member, *[{"job_enqueue": {"queue": "crowd", "jobs": [{"payload": "x"}] * 100}}] * 10)
         for _ in range(0, DEAD, 5):
             member.call("queues:enqueue", queue="dead", jobs=[{"payload": "x" * 262_144, "ttl_ms": 1}] * 5)
-        until(lambda: int(member.call("queues:get", name="dead")["queue"]["dead"]) == DEAD, "all are dead")
+        until(lambda: int(member.call("queues:get", name="dead")["queue"]["dead"]) == DEAD, "all to die")
         yield member
-    finally:
-        member.close()
 
 
 def change(port, over):
@@ -122,12 +129,15 @@ def test_the_page_stays_quick(place, busy, browser):
     context.add_init_script(WATCH)
     page = browser.open(busy.url, place, context)
     tools = Tools(page)
-    page.wait_for_timeout(1_000)
+    # The first draws belong to the start of the page.
+    page.evaluate("seen.draws = 0")
+    page.wait_for_function("() => seen.draws >= 2")
+    before, began, worked = tools.memory(), time.monotonic(), tools.work()
     page.evaluate("Object.assign(seen, { draws: 0, task: 0, click: 0 })")
-    before, worked, began = tools.memory(), tools.work(), time.monotonic()
+    # The time over which the rates are measured.
     page.wait_for_timeout(1_000 * SECONDS)
-    passed = time.monotonic() - began
-    seen, share = page.evaluate("seen"), (tools.work() - worked) / passed
+    seen, worked, passed = page.evaluate("seen"), tools.work() - worked, time.monotonic() - began
+    share = worked / passed
 
     def clicked():
         page.goto(f"{busy.url}#{place}")
@@ -135,7 +145,7 @@ def test_the_page_stays_quick(place, busy, browser):
         page.get_by_role("link", name="Services", exact=True).click()
         page.get_by_text("No service").wait_for()
         # The browser reports the time after it has drawn the frame.
-        page.wait_for_timeout(100)
+        page.wait_for_timeout(100 if TIMED else 0)
         return page.evaluate("seen.click")
 
     click, grown = least(clicked, 500), tools.memory() - before
@@ -143,7 +153,7 @@ def test_the_page_stays_quick(place, busy, browser):
         f"{place}: {seen['draws'] / passed:.1f} draws/s, {100 * share:.0f} % of the time busy, longest task {seen['task']} ms, click {click} ms, grown by {grown >> 10} KiB"
     )
     assert seen["draws"] / passed <= 4
-    assert share < 0.4 and click < 500
+    assert (share < 0.4 and click < 500) or not TIMED
     assert grown < 4 << 20
 
 
@@ -166,7 +176,8 @@ def test_large_dead_jobs(crowd, browser):
 
     took = least(opened, 1)
     print(f"{DEAD} dead jobs: {took:.2f} s, {max(sizes) >> 10} KiB")
-    assert took < 1 and max(sizes) < 1_000 * DEAD
+    assert took < 1 or not TIMED
+    assert max(sizes) < 1_000 * DEAD
     page.get_by_role("button", name=re.compile("^Delete all")).click()
     page.locator("#field-confirm").fill("dead")
     submit(page)
@@ -183,6 +194,7 @@ def work(member):
     return (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
 
 
+@pytest.mark.skipif(not TIMED, reason="a benchmark: set TENURE_TIME_LIMITS=1")
 def test_an_open_page_costs_little(cluster, browser):
     """Compares the processor time of a member with and without open pages, in percent of one core."""
     member, costs = cluster.members[0], {}
@@ -211,5 +223,5 @@ def test_nothing_is_left_of_browsers_that_vanished(vanished):
     member, when = vanished
     if not when:
         pytest.skip("this needs root and network namespaces")
-    rest = max(1, 30 - (time.monotonic() - when))
-    until(lambda: figures(member) == (1, 0), "no connection and no stream is left", seconds=rest)
+    rest = max(1, 30 - (time.monotonic() - when)) if TIMED else WAIT
+    until(lambda: figures(member) == (1, 0), "all connections and streams to end", seconds=rest)

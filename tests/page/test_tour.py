@@ -6,7 +6,7 @@ import subprocess
 
 from playwright.sync_api import expect
 
-from members import ENVIRONMENT, TENURE
+from launch import TENURE, environment
 from proxy import below
 from test_views import found_by_axe
 
@@ -24,7 +24,7 @@ COVERED = """() => [...document.querySelectorAll("svg")].flatMap(picture => {
 
 @contextlib.contextmanager
 def served():
-    with subprocess.Popen([TENURE, "tour", "--serve"], stdout=subprocess.PIPE, text=True, env=ENVIRONMENT) as tour:
+    with subprocess.Popen([TENURE, "tour", "--serve"], stdout=subprocess.PIPE, text=True, env=environment()) as tour:
         try:
             yield tour.stdout.readline().split()[-1]
         finally:

@@ -7,8 +7,10 @@ import pytest
 from playwright.sync_api import expect
 
 import traffic
-from members import Cluster, Member, until
+from launch import until
+from members import HOUR, Cluster, Member
 from test_actions import dead_jobs, enqueue, thing
+from test_lists import run_all
 
 # The lists of each place, and what the page says if they are empty.
 LISTS = {
@@ -42,9 +44,8 @@ FAULTS = [
 @pytest.fixture(scope="module")
 def empty():
     """A new member, on which all lists are empty."""
-    member = Member()
-    yield member.start().ready()
-    member.close()
+    with Member() as member:
+        yield member
 
 
 def test_a_list_that_cannot_be_read_is_not_empty(empty, browser):
@@ -63,14 +64,26 @@ def test_a_list_that_cannot_be_read_is_not_empty(empty, browser):
         page.unroute(pattern)
 
 
+# The calls for services time out after `expire()`.
+EXPIRE = """
+const [real, expired] = [fetch, new Promise(done => (globalThis.expire = done))];
+globalThis.fetch = (url, options) => {
+  if (String(url).includes("/v1/services?")) expired.then(() => options.signal.expire());
+  return real(url, options);
+};
+"""
+
+
 def test_a_call_that_hangs(empty, browser):
     """The page does not show an empty list meanwhile, and then says that there was no answer."""
     context = browser.context()
-    context.add_init_script("const real = AbortSignal.timeout; AbortSignal.timeout = () => real.call(AbortSignal, 700)")
+    context.add_init_script(EXPIRE)
     context.route(re.compile(r"/v1/services\?"), lambda route: None)
     page = context.new_page()
-    page.goto(f"{empty.url}#services")
+    with page.expect_request(re.compile(r"/v1/services\?")):
+        page.goto(f"{empty.url}#services")
     expect(page.locator("#list")).to_have_text("Loading…")
+    page.evaluate("expire()")
     expect(page.locator("#list")).to_contain_text("did not answer within")
     expect(page.locator("#list")).not_to_contain_text("No service")
     context.unroute_all(behavior="ignoreErrors")
@@ -80,16 +93,15 @@ def test_two_of_three_members_are_dead(browser):
     """The page of the third opens immediately, names the others, and says how old its data is."""
     browser.expects("503")
     browser.expects("ERR_")  # The members end before the browser does.
-    cluster = Cluster(label="drill")
-    try:
-        cluster.start()
+    with Cluster(label="drill") as cluster:
         cluster.hold("last/lock")
         cluster.put("last/key", "value")
         first, second, third = cluster.members
-        until(lambda: third.call("locks:get", name="last/lock", stale=True)["lock"]["holders"], "the third knows it")
+        # A linearizable read makes it apply both writes.
+        third.call("kv:get", key="last/key")
         first.kill()
         second.kill()
-        until(lambda: not third.get("status")["has_majority"], "the third knows that it is alone")
+        until(lambda: not third.get("status")["has_majority"], "the third to miss the majority")
         page = browser.context().new_page()
         calls = []
         page.on(
@@ -115,12 +127,9 @@ def test_two_of_three_members_are_dead(browser):
             page.goto(f"{third.url}#{place}")
             page.locator("main").get_by_text(text).first.wait_for()
         # The commands of the last place use the only member that is up.
-        expect(page.locator(".shell").first).to_contain_text(third.address)
-        first.start()
-        second.start()
-        expect(alarm).to_be_hidden(timeout=20_000)
-    finally:
-        cluster.close()
+        expect(page.locator(".shell").first).to_contain_text(third.endpoint)
+        cluster.start()
+        expect(alarm).to_be_hidden()
 
 
 AHEAD = """
@@ -133,21 +142,21 @@ globalThis.Date = class extends Real {
 
 
 def test_the_browsers_clock_is_ahead(cluster, browser):
-    """Times are based on the server's clock."""
-    cluster.call("schedules:put", name="clock", calendar="@every 9m", queue="clock", job={"payload": "a"})
-    session = cluster.call("sessions:create", ttl_ms=300_000, name="web-1")["id"]
+    """Times are based on the server's clock. By the browser's, all would be ten minutes off."""
+    cluster.call("schedules:put", name="clock", calendar="@every 30m", queue="clock", job={"payload": "a"})
+    session = cluster.call("sessions:create", ttl_ms=1_800_000, name="web-1")["id"]
     cluster.call("locks:acquire", name="clock", session=session)
     cluster.call("idempotency:once", key="name=clock")
     context = browser.context()
     context.add_init_script(AHEAD)
-    leader = cluster.leader.url
+    leader = cluster.leader().url
     page = browser.open(leader, "locks?prefix=clock", context)
     row = page.locator("#locks tbody tr")
-    expect(row).to_contain_text(re.compile(r"4 min 5\d s left"))
+    expect(row).to_contain_text(re.compile(r"(2\d|30) min( \d+ s)? left"))
     page.goto(f"{leader}#work?prefix=clock&key=name=clock")
-    expect(page.locator("#schedules tbody tr")).to_contain_text(re.compile(r"in (8 min [45]\d s|9 min)"))
-    expect(page.locator("#once tbody tr")).to_contain_text(re.compile(r"now|\d s ago"))
-    expect(page.locator("#once tbody tr")).not_to_contain_text("min")
+    expect(page.locator("#schedules tbody tr")).to_contain_text(re.compile(r"in (2\d|30) min"))
+    expect(page.locator("#once tbody tr")).to_contain_text(re.compile(r"now| ago"))
+    expect(page.locator("#once tbody tr")).not_to_contain_text(re.compile(r"\d\d min"))
 
 
 def test_a_lock_gets_older_on_a_quiet_member(member, browser):
@@ -158,7 +167,7 @@ def test_a_lock_gets_older_on_a_quiet_member(member, browser):
     member.call("locks:release", name="freed", session=session, token=grant["token"])
     page = browser.open(member.url, "locks?kind=lock&name=held")
     # The page reads every three seconds, and updates its clocks between the reads.
-    expect(page.locator("#open .lead")).to_contain_text(re.compile(r"holds it for ([6-9]|\d\d) s"), timeout=20_000)
+    expect(page.locator("#open .lead")).to_contain_text(re.compile(r"holds it for ([6-9]|\d\d) s"))
     page.goto(f"{member.url}#locks?kind=lock&name=freed")
     expect(page.locator("#lock-events tbody tr").first).to_contain_text(re.compile(r"([6-9]|\d\d) s ago"))
     # Events from before the page was opened also have their time.
@@ -169,7 +178,7 @@ def test_a_lock_gets_older_on_a_quiet_member(member, browser):
 
 def test_who_held_it_last_night(cluster, person, browser):
     """The session has ended, so only the events of the lock still describe the holder."""
-    session = cluster.call("sessions:create", ttl_ms=60_000, name="report", metadata={"host": "web-7"})["id"]
+    session = cluster.call("sessions:create", ttl_ms=HOUR, name="report", metadata={"host": "web-7"})["id"]
     owner = "web-7/412/01c229c90e684dbcb915ab8facd33449"
     grant = cluster.call("locks:acquire", name="last/night", session=session, owner_id=owner)
     page = person.at(cluster.url, thing("locks", "lock", "last/night"))
@@ -184,7 +193,7 @@ def test_who_held_it_last_night(cluster, person, browser):
 
 def test_those_who_wait_for_each_other(cluster, person):
     """In a deadlock every holder also waits, so the graph has no natural root."""
-    movers = [cluster.call("sessions:create", ttl_ms=60_000, name=f"mover {at}")["id"] for at in (1, 2)]
+    movers = [cluster.call("sessions:create", ttl_ms=HOUR, name=f"mover {at}")["id"] for at in (1, 2)]
     for name, mover in zip(("circle/ann", "circle/bob"), movers):
         cluster.call("locks:acquire", name=name, session=mover, owner_id="holds")
     for name, mover in zip(("circle/bob", "circle/ann"), movers):
@@ -379,8 +388,7 @@ def test_few_of_many_need_somebody(member, browser):
 def test_a_name_that_was_not_looked_at(member, browser):
     """The search finds a text in the middle only in the first thousand names. The page says that others may contain it."""
     session = member.call("sessions:create", ttl_ms=600_000, name="web-1")["id"]
-    for at in range(1_001):
-        member.call("locks:acquire", name=f"shop/order-{at:04}", session=session)
+    run_all(member, [{"lock_acquire": {"name": f"shop/order-{at:04}", "session": session}} for at in range(1_001)])
     page = browser.open(member.url, "services")
     page.locator("#search").fill("order-1000")
     expect(page.locator("#found")).to_contain_text("To find others, type how they begin.")

@@ -6,6 +6,7 @@ import pytest
 from axe_playwright_python.base import AXE_SCRIPT
 
 import traffic
+from members import Member
 from test_actions import thing
 from traffic import NASTY
 
@@ -161,12 +162,9 @@ def test_empty_places_say_what_to_try(place, empty, person, shot):
 
 @pytest.fixture(scope="module")
 def empty(visitor):
-    from members import Member
-
-    member = Member()
-    yield member.start().ready()
-    visitor.leave(member.url)
-    member.close()
+    with Member() as member:
+        yield member
+        visitor.leave(member.url)
 
 
 @pytest.mark.parametrize("width", [390, 1280])

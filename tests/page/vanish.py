@@ -6,12 +6,10 @@ The other machine is a network namespace. This needs root; without it, `cut_off`
 import contextlib
 import json
 import os
-import re
 import shutil
 import subprocess
 import sys
 import time
-import urllib.request
 
 STREAMS = 500
 OPEN = """
@@ -23,7 +21,7 @@ for _ in range(int(sys.argv[3])):
     one.recv(1)
     streams.append(one)
 print("open", flush=True)
-time.sleep(600)
+sys.stdin.read()
 """
 
 
@@ -33,9 +31,7 @@ def ip(line):
 
 def figures(member):
     """Open connections and streams, by the member's metrics. One connection is that of this request."""
-    text = urllib.request.urlopen(f"{member.url}metrics").read().decode()
-    names = ("client_connections", "watch_streams")
-    return tuple(int(re.search(rf"^tenure_{name} (\d+)", text, re.M)[1]) for name in names)
+    return member.metric("client_connections"), member.metric("watch_streams")
 
 
 def names(worker):
@@ -60,6 +56,8 @@ def networks(count):
             for line in (
                 f"link add {link} type veth peer name eth0 netns {space}",
                 f"addr add {network}.1/30 dev {link}",
+                # An IPv6 address would appear seconds later, when the browsers already run.
+                f"link set {link} addrgenmode none",
                 f"link set {link} up",
                 f"-n {space} addr add {network}.2/30 dev eth0",
                 f"-n {space} link set eth0 up",
@@ -73,14 +71,14 @@ def networks(count):
 
 
 @contextlib.contextmanager
-def cut_off(member, worker):
+def cut_off(member):
     """Opens many streams from another machine, cuts off its network, and yields the time when that happened."""
     if "PAGE_NETWORK" not in os.environ:
         yield None
         return
-    space, link, network = names(worker)
+    space, link, network = names(int(os.environ.get("PYTEST_XDIST_WORKER", "gw0")[2:]))
     command = ["ip", "netns", "exec", space, sys.executable, "-c", OPEN, f"{network}.1", str(member.port), str(STREAMS)]
-    process = subprocess.Popen(command, stdout=subprocess.PIPE, text=True)
+    process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout.readline() == "open\n"
         assert figures(member)[1] == STREAMS

@@ -12,6 +12,7 @@ import org.junit.platform.engine.TestExecutionResult;
 import org.junit.platform.engine.TestExecutionResult.Status;
 import org.junit.platform.engine.discovery.ClassNameFilter;
 import org.junit.platform.engine.discovery.DiscoverySelectors;
+import org.junit.platform.engine.support.descriptor.ClassSource;
 import org.junit.platform.engine.support.descriptor.MethodSource;
 import org.junit.platform.launcher.EngineFilter;
 import org.junit.platform.launcher.LauncherDiscoveryRequest;
@@ -23,7 +24,8 @@ import org.junit.platform.launcher.core.LauncherFactory;
 
 /**
  * Runs the tests that a file lists: {@code + CLASS} or {@code + PACKAGE} adds some, and
- * {@code - Class.method: reason} leaves one out. Further arguments are classes to run instead.
+ * {@code - Class.method: reason} leaves one out. Further arguments are classes to run instead,
+ * or single tests as {@code CLASS#METHOD}.
  */
 public class Suite {
     private static int passed;
@@ -39,8 +41,11 @@ public class Suite {
                 leftOut.add(line.substring(2, line.indexOf(':')));
             }
         }
+        Set<String> methods = new HashSet<>();
         for (int at = 1; at < args.length; at++) {
-            wanted.add(selector(args[at]));
+            String[] parts = args[at].split("#");
+            wanted.add(selector(parts[0]));
+            methods.addAll(List.of(parts).subList(1, parts.length));
         }
         LauncherDiscoveryRequest request = LauncherDiscoveryRequestBuilder.request()
                 .selectors(wanted)
@@ -48,7 +53,8 @@ public class Suite {
                         includeClassNamePatterns(ClassNameFilter.STANDARD_INCLUDE_PATTERN),
                         (PostDiscoveryFilter) test -> FilterResult.includedIf(!test.getSource()
                                 .filter(MethodSource.class::isInstance).map(it -> name((MethodSource) it))
-                                .filter(it -> leftOut.contains(it) || leftOut.contains(it.replaceFirst("\\..*", "")))
+                                .filter(it -> leftOut.contains(it) || leftOut.contains(it.replaceFirst("\\..*", ""))
+                                        || !methods.isEmpty() && !methods.contains(it.replaceFirst(".*\\.", "")))
                                 .isPresent()))
                 .configurationParameter("junit.jupiter.execution.timeout.default", "120s")
                 .build();
@@ -59,9 +65,11 @@ public class Suite {
                     passed += test.isTest() ? 1 : 0;
                 } else {
                     failed++;
-                    String name = test.getSource().filter(MethodSource.class::isInstance)
-                            .map(it -> name((MethodSource) it)).orElse(test.getDisplayName());
-                    System.out.println("FAILED " + name + ": " + result.getThrowable().orElse(null));
+                    Object source = test.getSource().orElse(null);
+                    String name = source instanceof MethodSource it ? it.getClassName() + "#" + it.getMethodName()
+                            : source instanceof ClassSource it ? it.getClassName() : "";
+                    System.out.println("FAIL " + name + " " + test.getDisplayName() + "\nrepeat: " + name);
+                    System.out.println("  " + result.getThrowable().orElse(null));
                 }
             }
         });

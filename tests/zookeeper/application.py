@@ -9,15 +9,14 @@ import os
 import socket
 import subprocess
 import sys
+import tempfile
 import time
 import urllib.error
 import urllib.request
 
 from cluster import Cluster
-from differential import zookeeper
+from differential import LIGHT, ZooKeeper
 
-# Java starts faster and uses less of the processors this way.
-LIGHT = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx400m"]
 LOG4J = """log4j.rootLogger=INFO, errors
 log4j.appender.errors=org.apache.log4j.ConsoleAppender
 log4j.appender.errors.target=System.err
@@ -31,26 +30,20 @@ class Setup:
 
     def __enter__(self):
         servers = sys.argv[1] if len(sys.argv) > 1 else "1"
-        self.cluster = Cluster(0 if servers == "zookeeper" else int(servers))
-        self.folder, self.logs = self.cluster.folder, set()
+        self.logs = set()
         with contextlib.ExitStack() as self.stack:
-            self.stack.callback(self.cluster.terminate)
+            self.folder = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-application-"))
             self.write("log4j.properties", LOG4J)
-            self.cluster.start()
-            self.addresses = ",".join(member.address for member in self.cluster)
-            if servers == "zookeeper":
-                self.addresses, real = self.stack.enter_context(zookeeper(self.folder))
-            self.stop_servers = real.kill if servers == "zookeeper" else self.cluster.stop
+            self.servers = self.stack.enter_context(ZooKeeper() if servers == "zookeeper" else Cluster(int(servers)))
+            self.members = [self.servers] if servers == "zookeeper" else self.servers.members
+            self.addresses = ",".join(member.address for member in self.members)
             self.stack = self.stack.pop_all()
         return self
 
-    def __exit__(self, failure, *_):
-        with self.stack:
-            if not failure:
-                return
-            for name in sorted(self.logs):
-                print(f"The end of {name}:", *self.read(name).splitlines()[-30:], sep="\n")
-            print("The end of Tenure's logs:\n", *self.cluster.get_logs(), sep="")
+    def __exit__(self, failure, *details):
+        for name in sorted(self.logs) if failure else []:
+            print(f"The end of {name}:", *self.read(name).splitlines()[-30:], sep="\n")
+        self.stack.__exit__(failure, *details)
 
     def write(self, name, text):
         """Writes a file into the folder of the test, and returns its path."""
@@ -81,9 +74,9 @@ class Setup:
 
     def kill_leader(self):
         """Kills the leader of Tenure, if other members can take over."""
-        if len(self.cluster.members) > 1:
-            leader = self.cluster.leader()
-            leader.stop()
+        if len(self.members) > 1:
+            leader = self.servers.leader()
+            leader.kill()
             print(f"{leader.name} led, and was killed", flush=True)
 
 

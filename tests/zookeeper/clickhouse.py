@@ -6,7 +6,7 @@ TENURE is the path of the tenure binary.
 """
 
 from application import Setup, http, kill, until
-from cluster import free_ports
+from launch import reserve_port
 
 COUNT = 1_000
 
@@ -28,7 +28,7 @@ USERS = """<yandex><profiles><default/></profiles><quotas><default/></quotas><us
 class Replica:
     def __init__(self, setup, name):
         self.setup, self.name = setup, name
-        self.http, tcp, between = free_ports(3)
+        self.http, tcp, between = reserve_port(), reserve_port(), reserve_port()
         member = "<node><host>{}</host><port>{}</port></node>".format
         members = "".join(member(*address.split(":")) for address in setup.addresses.split(","))
         folder = f"{setup.folder}/{name}"

@@ -12,18 +12,22 @@ ids differ between servers, so they are replaced by the order in which they appe
 
 import argparse
 import contextlib
+import functools
 import itertools
 import os
 import random
 import socket
 import struct
-import subprocess
-import sys
 
-from cluster import Cluster, await_answer, free_ports
+from cluster import Member
+from launch import WAIT
+from results import run_all
 
 ANYONE = [(31, "world", "anyone")]
 NAMES = ["a", "b", "c"]
+# Java starts faster and uses less of the processors this way.
+LIGHT = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx400m"]
+NO_FSYNC = "-Dzookeeper.forceSync=no"
 
 
 class Wire(bytearray):
@@ -91,7 +95,7 @@ class Session:
     def __init__(self, address, names, old=None):
         self.names, self.events, self.xid = names, [], 0
         host, port = address.rsplit(":", 1)
-        self.socket = socket.create_connection((host, int(port)), 10)
+        self.socket = socket.create_connection((host, int(port)), WAIT)
         hello = Wire().int(0).long(old.zxid if old else 0).int(40_000).long(old.id if old else 0)
         hello.buffer(old.password if old else bytes(16)).flag(False)
         self.send(hello)
@@ -297,24 +301,23 @@ def play(address, seed):
     return seen
 
 
-@contextlib.contextmanager
-def zookeeper(folder):
-    """The address and the process of the real server."""
-    (port,) = free_ports(1)
-    settings = {"extendedTypesEnabled": "true", "admin.enableServer": "false", "4lw.commands.whitelist": "*"}
-    flags = [f"-Dzookeeper.{name}={value}" for name, value in settings.items()]
-    # Containers are deleted after a time, which would differ between the servers.
-    flags += ["-Dznode.container.checkIntervalMs=86400000"]
-    command = ["java", *flags, "-cp", f"{os.environ['ZOOKEEPER']}/*", "org.apache.zookeeper.server.ZooKeeperServerMain"]
-    # The length of a tick, and no limit of connections.
-    command += [str(port), f"{folder}/zookeeper", "2000", "0"]
-    process = subprocess.Popen(command, stderr=subprocess.DEVNULL)
-    try:
-        await_answer(port)
-        yield f"127.0.0.1:{port}", process
-    finally:
-        process.kill()
-        process.wait()
+class ZooKeeper(Member):
+    """The real server. `options` are for Java."""
+
+    def __init__(self, *options):
+        super().__init__(name="ZooKeeper", stable=True)
+        self.options = options
+
+    def command(self):
+        settings = {"extendedTypesEnabled": "true", "admin.enableServer": "false", "4lw.commands.whitelist": "*"}
+        return [
+            "java", *self.options, *(f"-Dzookeeper.{name}={value}" for name, value in settings.items()),
+            # Containers are deleted after a time, which would differ between the servers.
+            "-Dznode.container.checkIntervalMs=86400000",
+            "-cp", f"{os.environ['ZOOKEEPER']}/*", "org.apache.zookeeper.server.ZooKeeperServerMain",
+            # The last two are the length of a tick, and no limit of connections.
+            str(self.port), self.data, "2000", "0",
+        ]
 
 
 def main():
@@ -325,27 +328,17 @@ def main():
     parser.add_argument("--first", type=int, default=1)
     args = parser.parse_args()
     with contextlib.ExitStack() as running:
-        cluster = Cluster()
-        running.callback(cluster.terminate)
-        if not args.tenure:
-            cluster.start()
-        tenure = args.tenure or cluster[0].address
-        reference = args.zookeeper or running.enter_context(zookeeper(cluster.folder))[0]
-        failed = compare(reference, tenure, range(args.first, args.first + args.seeds))
-    print(f"{args.seeds - failed} passed, {failed} failed")
-    sys.exit(failed > 0)
+        tenure = args.tenure or running.enter_context(Member()).address
+        reference = args.zookeeper or running.enter_context(ZooKeeper(*LIGHT, NO_FSYNC)).address
+        run_all([
+            (f"seed {seed}", f"--first {seed} --seeds 1", functools.partial(compare, reference, tenure, seed))
+            for seed in range(args.first, args.first + args.seeds)
+        ])
 
 
-def compare(reference, tenure, seeds):
-    """The number of seeds with a difference."""
-    failed = 0
-    for seed in seeds:
-        wanted, got = play(reference, seed), play(tenure, seed)
-        different = next((pair for pair in itertools.zip_longest(wanted, got) if pair[0] != pair[1]), None)
-        if different:
-            print(f"seed {seed}\n  ZooKeeper: {different[0]}\n  Tenure:    {different[1]}")
-            failed += 1
-    return failed
+def compare(reference, tenure, seed):
+    for wanted, got in itertools.zip_longest(play(reference, seed), play(tenure, seed)):
+        assert wanted == got, f"\n  ZooKeeper: {wanted}\n  Tenure:    {got}"
 
 
 if __name__ == "__main__":

@@ -1,10 +1,16 @@
-"""Lets kazoo's own tests run against Tenure: pytest -p kazoo_plugin --pyargs kazoo.tests"""
+"""Lets kazoo's own tests run against Tenure.
+
+    PYTHONPATH=. pytest -p kazoo_plugin --rootdir=../.. --pyargs kazoo.tests
+
+Without `--rootdir`, the ids of failed tests lack their file, so pytest would not accept them back.
+"""
 
 import atexit
 
 from kazoo.testing import harness
 
-from cluster import Cluster
+from cluster import Cluster, Member
+from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
 # Tests that are left out, and why. Those of SASL skip themselves.
 LEFT_OUT = {
@@ -14,8 +20,23 @@ LEFT_OUT = {
     "TestSSLClient::": "asks the harness for the certificates of a Java server",
 }
 
-CLUSTER = Cluster(3)
-atexit.register(CLUSTER.terminate)
+
+class KazooMember(Member):
+    stop = Member.kill
+
+    def run(self):
+        self.start(wait=False)
+
+
+class KazooCluster(Cluster):
+    MEMBER = KazooMember
+
+    def terminate(self):
+        """The harness calls this after each class. Each test has its own root, so the members can stay."""
+
+
+CLUSTER = KazooCluster(3)
+atexit.register(CLUSTER.close)
 harness.get_global_cluster = lambda: CLUSTER
 
 
@@ -23,10 +44,3 @@ def pytest_collection_modifyitems(config, items):
     left_out = [item for item in items if any(name in item.nodeid for name in LEFT_OUT)]
     config.hook.pytest_deselected(items=left_out)
     items[:] = [item for item in items if item not in left_out]
-
-
-def pytest_terminal_summary(terminalreporter):
-    def number(*kinds):
-        return sum(len(terminalreporter.stats.get(kind, [])) for kind in kinds)
-
-    print(f"\n{number('passed')} passed, {number('failed', 'error')} failed")

@@ -14,11 +14,10 @@ import resource
 import select
 import statistics
 import struct
-import subprocess
 import time
 
-from cluster import Cluster, Member, free_ports
-from differential import ANYONE, Names, Session, Wire, zookeeper
+from cluster import Cluster, Member
+from differential import ANYONE, Names, Session, Wire, ZooKeeper
 
 DATA = b"x" * 256
 WATCHERS = 10_000
@@ -151,38 +150,35 @@ def measure(address, pid, seconds):
 class QuorumPeer(Member):
     """A member of a real ZooKeeper."""
 
-    def run(self):
+    def command(self):
         main = "org.apache.zookeeper.server.quorum.QuorumPeerMain"
-        command = ["java", "-cp", f"{os.environ['ZOOKEEPER']}/*", main, f"{self.folder}/{self.name}/zoo.cfg"]
-        self.process = self.process or subprocess.Popen(command, stderr=subprocess.DEVNULL)
+        return ["java", "-cp", f"{os.environ['ZOOKEEPER']}/*", main, f"{self.directory}/zoo.cfg"]
 
 
-def ensemble():
+class Ensemble(Cluster):
     """Three members of a real ZooKeeper, with the settings of its zoo_sample.cfg."""
-    cluster, ports = Cluster(0), free_ports(9)
-    cluster.members = [QuorumPeer(str(n + 1), ports[3 * n:3 * n + 3], cluster.folder, []) for n in range(3)]
-    servers = "".join(f"server.{it.name}=127.0.0.1:{it.native}:{it.peer}\n" for it in cluster)
-    for member in cluster:
-        folder = f"{cluster.folder}/{member.name}"
-        os.mkdir(folder)
-        settings = "tickTime=2000\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n"
-        for name, text in ("myid", member.name), ("zoo.cfg", f"{settings}{servers}dataDir={folder}\nclientPort={member.port}"):
-            with open(f"{folder}/{name}", "w") as file:
-                file.write(text)
-    return cluster
+
+    def __init__(self):
+        self.members = [QuorumPeer(name=name, stable=True) for name in "123"]
+        servers = "".join(f"server.{it.name}={it.peer}:{it.port_of('--listen')}\n" for it in self)
+        settings = f"tickTime=2000\ninitLimit=10\nsyncLimit=5\nadmin.enableServer=false\n{servers}"
+        for it in self:
+            for name, text in ("myid", it.name), ("zoo.cfg", f"{settings}dataDir={it.directory}\nclientPort={it.port}"):
+                with open(f"{it.directory}/{name}", "w") as file:
+                    file.write(text)
 
 
 def failover(cluster):
     """The time from `kill -9` of the leader to the next write of a client of another member."""
     times = []
-    try:
+    with cluster:
         for _ in range(KILLS):
             cluster.start()
             time.sleep(3)
             leader = cluster.leader()
             address = next(member.address for member in cluster if member is not leader)
             session, began = Session(address, Names()), time.monotonic()
-            leader.stop()
+            leader.kill()
             while True:
                 try:
                     session.open = 1
@@ -194,8 +190,6 @@ def failover(cluster):
                     with contextlib.suppress(EOFError, OSError):
                         session = Session(address, Names(), old=session)
             times.append(1_000 * (time.monotonic() - began))
-    finally:
-        cluster.terminate()
     return f"{statistics.median(times):.0f} ms, at most {max(times):.0f}"
 
 
@@ -204,18 +198,14 @@ def main():
     parser.add_argument("--seconds", type=int, default=5)
     args = parser.parse_args()
     resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
-    cluster = Cluster(durable=True)
-    with contextlib.ExitStack() as running:
-        running.callback(cluster.terminate)
-        cluster.start()
-        address, process = running.enter_context(zookeeper(cluster.folder))
-        theirs = list(measure(address, process.pid, args.seconds))
-        process.kill()
-        ours = list(measure(cluster[0].address, cluster[0].process.pid, args.seconds))
+    with Member(durable=True) as member, ZooKeeper() as real:
+        theirs = list(measure(real.address, real.process.pid, args.seconds))
+        real.kill()
+        ours = list(measure(member.address, member.process.pid, args.seconds))
         print(f"{'':<46} {'ZooKeeper':<20} Tenure")
         for (name, one), (_, other) in zip(theirs, ours):
             print(f"{name:<46} {one:<20} {other}", flush=True)
-    one, other = failover(ensemble()), failover(Cluster(3, durable=True))
+    one, other = failover(Ensemble()), failover(Cluster(3, durable=True, election_timeout="1s"))
     print(f"{'kill -9 of the leader to the next write':<46} {one:<20} {other}")
 
 

@@ -1,6 +1,6 @@
 """Moves the nodes of a real ZooKeeper to Tenure while clients write, and compares every one.
 
-    move.py [--nodes N]
+    move.py [--nodes N] [--only TEST]
 
 TENURE is the path of the tenure binary, and ZOOKEEPER the folder with the jars of ZooKeeper.
 
@@ -11,6 +11,7 @@ With --nodes, it runs the slow tests instead: a client that never stops, and a t
 import argparse
 import base64
 import contextlib
+import functools
 import hashlib
 import os
 import queue
@@ -19,13 +20,13 @@ import signal
 import socket
 import struct
 import subprocess
-import sys
 import threading
 import time
-import traceback
 
-from cluster import Cluster, free_ports
-from differential import ANYONE, Read, Wire, zookeeper
+from cluster import Member
+from differential import ANYONE, LIGHT, NO_FSYNC, Read, Wire, ZooKeeper
+from launch import TENURE, WAIT, environment, reserve_port, until
+from results import run_all
 
 CREATE, DELETE, GET_DATA, SET_DATA, GET_ACL, SET_ACL, GET_CHILDREN, PING, MULTI = 1, 2, 4, 5, 6, 7, 8, 11, 14
 CREATE_CONTAINER, CREATE_TTL, MULTI_READ, AUTH, ADD_WATCH, CLOSE = 19, 21, 22, 100, 106, -11
@@ -34,14 +35,7 @@ LOGIN = "ann:secret"
 ANN = "ann:" + base64.b64encode(hashlib.sha1(LOGIN.encode()).digest()).decode()
 ONLY_ANN = [(31, "digest", ANN)]
 # The longest wait for anything, in seconds. A large tree gets more.
-patience = 120
-
-
-def until(condition, what):
-    deadline = time.monotonic() + patience
-    while not condition():
-        assert time.monotonic() < deadline, f"waited in vain: {what}"
-        time.sleep(0.01)
+patience = WAIT
 
 
 def in_background(work, *args):
@@ -200,7 +194,7 @@ class Writers:
 
     def await_more(self, rounds=30):
         wanted = self.count + rounds
-        until(lambda: self.count >= wanted, "more writes")
+        until(lambda: self.count >= wanted, "more writes", patience)
 
 
 class Proxy:
@@ -262,20 +256,21 @@ class Migration:
     """The command, and the member whose folder it writes."""
 
     def __init__(self, source, *flags, login=LOGIN, folder=None):
-        self.cluster, self.lines, self.text = Cluster(), queue.Queue(), ""
-        self.folder = folder or f"{self.cluster.folder}/n0"
-        command = [os.environ["TENURE"], "migrate", "from-zookeeper", source, "--name", "n0", "--data-dir", self.folder]
+        self.member, self.lines, self.text = Member(), queue.Queue(), ""
+        self.folder = folder or self.member.data
+        command = [TENURE, "migrate", "from-zookeeper", source, "--name", "n0", "--data-dir", self.folder]
         command += [*flags, *(["--login", login] if login else [])]
-        self.process = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True)
+        output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
+        self.process = subprocess.Popen(command, env=environment(), **output)
         in_background(lambda: [self.lines.put(line) for lines in (self.process.stdout, [None]) for line in lines])
 
     def __enter__(self):
         return self
 
-    def __exit__(self, *_):
+    def __exit__(self, *failure):
         self.process.kill()
         self.process.wait()
-        self.cluster.terminate()
+        self.member.__exit__(*failure)
 
     def await_line(self, words):
         """With `None`, waits for the end of the output."""
@@ -291,11 +286,10 @@ class Migration:
     def ends(self, code, *phrases):
         self.await_line(None)
         assert self.process.wait() == code and all(it in self.text for it in phrases), self.text
-        assert code == 0 or not os.path.exists(f"{self.cluster.folder}/n0"), "it left a folder behind"
+        assert code == 0 or not os.path.exists(self.member.data), "it left a folder behind"
 
     def serve(self):
-        self.cluster.start()
-        return self.cluster[0].address
+        return self.member.start().address
 
 
 def the_copy_follows_writers_and_a_lost_connection(address):
@@ -329,9 +323,8 @@ def the_copy_follows_writers_and_a_lost_connection(address):
         client = running.enter_context(Client(address))
         seen = proxy.once(GET_ACL, "/locks")
         client.create("/locks")
-        created = time.monotonic()
-        until(seen.is_set, "the copy of a new node")
-        assert time.monotonic() - created < 50, "only the next comparison found the new node"
+        # The next comparison would find it too, after a minute.
+        until(seen.is_set, "the watch to find a new node", seconds=50)
         for _ in range(3):
             client.create("/locks/lock-", flags=EPHEMERAL | SEQUENTIAL)
         # No event reports these two. The second comes after its node was compared.
@@ -358,7 +351,7 @@ def a_zookeeper_without_recursive_watches_is_compared_instead(address):
     with Client(address) as client:
         for path in ["/shared", "/shared/old", "/shared/other"]:
             client.create(path)
-    proxy, (closed,) = Proxy(address), free_ports(1)
+    proxy, closed = Proxy(address), reserve_port()
     # ZooKeeper treats these numbers as an older release treats the real ones.
     proxy.before = lambda number, _: number + 1000 if number in (ADD_WATCH, MULTI_READ) else None
     with Writers(address, "/shared/other"), contextlib.ExitStack() as running:
@@ -418,7 +411,7 @@ def a_second_ctrl_c_cancels(address):
 
 
 def wrong_arguments_get_a_clear_error(address):
-    web, (closed,) = socket.create_server(("127.0.0.1", 0)), free_ports(1)
+    web, closed = socket.create_server(("127.0.0.1", 0)), reserve_port()
     callers = []
     in_background(lambda: (callers.append(web.accept()[0]), callers[0].sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")))
     for source, named, code, words in [
@@ -435,31 +428,29 @@ def wrong_arguments_get_a_clear_error(address):
 
 def a_restored_snapshot_has_the_counters_and_loses_dead_sessions(_):
     with contextlib.ExitStack() as running:
-        old, new = Cluster(), Cluster()
-        running.callback(old.terminate)
-        running.callback(new.terminate)
-        old.start()
-        with Client(old[0].address) as client:
+        old, new = running.enter_context(Member()), Member()
+        running.push(new)
+        with Client(old.address) as client:
             client.create("/saved")
             client.create("/locks")
-        with Writers(old[0].address, "/saved") as writers:
+        with Writers(old.address, "/saved") as writers:
             writers.await_more()
-        holder = Client(old[0].address, timeout_ms=4_000)
+        holder = Client(old.address, timeout_ms=6_000)
         lock = holder.create("/locks/lock-", flags=EPHEMERAL | SEQUENTIAL)
-        file = f"{old.folder}/backup"
-        save = [os.environ["TENURE"], "--endpoints", f"127.0.0.1:{old[0].native}", "snapshot", "save", file]
-        saving = subprocess.Popen(save, stdout=subprocess.DEVNULL)
+        file = f"{old.directory}/backup"
+        save = [TENURE, "--endpoints", old.endpoint, "snapshot", "save", file]
+        saving = subprocess.Popen(save, stdout=subprocess.DEVNULL, env=environment())
         until(lambda: holder.children("/locks") and saving.poll() is not None, "the snapshot")
         assert saving.returncode == 0 and lock.encode() in open(file, "rb").read()
-        before = tree(old[0].address, "/saved")
-        with Client(old[0].address) as client:
+        before = tree(old.address, "/saved")
+        with Client(old.address) as client:
             next_item = client.create("/saved/item-", flags=SEQUENTIAL)
-        old.stop()
-        restore = [os.environ["TENURE"], "restore", file, "--data-dir", f"{new.folder}/n0", "--name", "n0", "--clone"]
-        subprocess.run(restore, check=True, stdout=subprocess.DEVNULL)
+        old.kill()
+        restore = [TENURE, "restore", file, "--data-dir", new.data, "--name", "n0", "--clone"]
+        subprocess.run(restore, check=True, stdout=subprocess.DEVNULL, env=environment())
         new.start()
-        assert_equal(before, tree(new[0].address, "/saved"))
-        with Client(new[0].address) as client:
+        assert_equal(before, tree(new.address, "/saved"))
+        with Client(new.address) as client:
             until(lambda: not client.children("/locks"), "the end of the holder's session")
             assert client.create("/locks/lock-", flags=SEQUENTIAL) == "/locks/lock-0000000001"
             assert client.create("/saved/item-", flags=SEQUENTIAL) == next_item
@@ -493,16 +484,16 @@ def a_large_tree_moves(address, nodes):
         compared = time.monotonic()
         move.ends(0, "the copy equals the ZooKeeper")
         written = time.monotonic()
-        move.cluster[0].run()
-        until(lambda: accepts_a_write(move.cluster[0].address), "the new member")
+        move.member.start(wait=False)
+        until(lambda: accepts_a_write(move.member.address), "the new member", patience)
         serves = time.monotonic()
         print(f"writes paused for {serves - stopped:.1f} s: {compared - stopped:.1f} s to compare,", end=" ")
         print(f"{written - compared:.1f} s to write the folder, {serves - written:.1f} s to start", flush=True)
-        assert_equal(tree(address, "/large"), tree(move.cluster[0].address, "/large"))
+        assert_equal(tree(address, "/large"), tree(move.member.address, "/large"))
 
 
 def accepts_a_write(address):
-    with contextlib.suppress(OSError), Client(address) as client:
+    with Client(address) as client:
         return client.create("/first")
 
 
@@ -510,7 +501,9 @@ def main():
     global patience
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--nodes", type=int)
-    nodes = parser.parse_args().nodes
+    parser.add_argument("--only")
+    options = parser.parse_args()
+    nodes = options.nodes
     tests = [
         (the_copy_follows_writers_and_a_lost_connection,),
         (a_zookeeper_without_recursive_watches_is_compared_instead,),
@@ -525,20 +518,12 @@ def main():
         tests = [(a_client_that_never_stops_prevents_the_switch,), (a_large_tree_moves, nodes)]
     # Otherwise ZooKeeper refuses ACLs for SASL.
     provider = "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
-    os.environ["JDK_JAVA_OPTIONS"] = f"-Dzookeeper.authProvider.1={provider}"
-    failed, scratch = 0, Cluster()
-    try:
-        with zookeeper(scratch.folder) as (address, _):
-            for test, *args in tests:
-                try:
-                    test(address, *args)
-                except Exception:
-                    failed += 1
-                    print(f"FAILED: {test.__name__}\n{traceback.format_exc()}")
-    finally:
-        scratch.terminate()
-    print(f"{len(tests) - failed} passed, {failed} failed")
-    sys.exit(failed > 0)
+    with ZooKeeper(f"-Dzookeeper.authProvider.1={provider}", *([] if nodes else [*LIGHT, NO_FSYNC])) as real:
+        run_all([
+            (test.__name__, f"--only {test.__name__}", functools.partial(test, real.address, *args))
+            for test, *args in tests
+            if options.only in (None, test.__name__)
+        ])
 
 
 if __name__ == "__main__":

@@ -6,7 +6,8 @@ import time
 from contextlib import contextmanager
 
 from load import frame, memory
-from test_promises import PING, Client, Wire, create, exists, figure, followers, multi, put, start, until  # noqa: F401
+from launch import until
+from test_promises import PING, Client, Wire, create, exists, figure, multi, put, start  # noqa: F401
 
 resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
 
@@ -68,11 +69,11 @@ def test_ten_million_watches_fit_in_a_gibibyte(start):
 
 
 def test_caches_that_load_again_after_a_failover_do_not_stop_writers(start):
-    cluster = start(3)
-    leader, others = cluster.leader(), followers(cluster)
+    cluster = start(3, election_timeout="1s")
+    leader, others = cluster.leader(), cluster.followers()
     writer = Client(others[0])
     paths, caches = plant(writer, 5_000), [Client(leader, timeout=10_000) for _ in range(200)]
-    leader.stop()
+    leader.kill()
     caches = [Client(others[n % 2], old) for n, old in enumerate(caches)]
     with beside(writer, put("/cluster"), 2):
         read_and_watch(caches, paths)
@@ -81,10 +82,10 @@ def test_caches_that_load_again_after_a_failover_do_not_stop_writers(start):
 
 
 def test_ten_thousand_clients_keep_their_sessions_when_the_leader_dies(start):
-    cluster = start(3)
-    leader, others = cluster.leader(), followers(cluster)
+    cluster = start(3, election_timeout="1s")
+    leader, others = cluster.leader(), cluster.followers()
     clients = [Client(leader, timeout=30_000) for _ in range(10_000)]
-    leader.stop()
+    leader.kill()
     began = time.monotonic()
     for n, old in enumerate(clients):
         old.close()

@@ -9,18 +9,17 @@ import json
 import os
 import random
 import re
-import signal
 import socket
 import ssl
 import subprocess
 import threading
 import time
-import urllib.request
 
 import pytest
 
-from cluster import Cluster, ask, await_answer
+from cluster import Cluster, Member, ask
 from differential import ANYONE, Read, Wire
+from launch import TENURE, TIME_LIMITS, WAIT, environment, until
 from load import memory
 
 CREATED, DELETED, CHANGED, CHILDREN = 1, 2, 3, 4
@@ -67,8 +66,8 @@ def set_watches(zxid, paths):
 class Client:
     """One connection. `old` is an earlier connection, whose session it continues."""
 
-    def __init__(self, member, old=None, timeout=40_000, tls=None, waits=True):
-        self.socket = socket.create_connection(("127.0.0.1", member.port), 60)
+    def __init__(self, member, old=None, timeout=600_000, tls=None, waits=True):
+        self.socket = socket.create_connection(("127.0.0.1", member.port), WAIT)
         self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self.socket = tls.wrap_socket(self.socket, server_hostname="127.0.0.1") if tls else self.socket
         self.file, self.events, self.xid = self.socket.makefile("rb"), [], 0
@@ -128,25 +127,25 @@ class Client:
             self.answer()
 
 
+class PatientMember(Member):
+    """Its sessions outlast a slow test, although `Client` sends no pings."""
+
+    DEFAULTS = {"--zookeeper-max-session-timeout": "10m"}
+
+
+class PatientCluster(Cluster):
+    MEMBER = PatientMember
+
+
 @pytest.fixture
 def start():
     with contextlib.ExitStack() as running:
 
-        def start(size=1, *flags):
-            cluster = Cluster(size, flags=flags)
-            running.callback(cluster.terminate)
-            cluster.start()
-            return cluster
+        def start(*args, wait=True, **options):
+            cluster = running.push(PatientCluster(*args, **options))
+            return cluster.start() if wait else [member.start(wait=False) for member in cluster]
 
         yield start
-
-
-def until(condition, seconds=60):
-    end = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < end, "it did not happen in time"
-        time.sleep(0.05)
-    return result
 
 
 def figure(member, name):
@@ -154,17 +153,12 @@ def figure(member, name):
 
 
 def tenure(member, words):
-    subprocess.run([os.environ["TENURE"], *words.split()], cwd=member.folder, check=True, stdout=subprocess.DEVNULL)
+    command = [TENURE, *words.split()]
+    subprocess.run(command, cwd=member.directory, env=environment(), check=True, stdout=subprocess.DEVNULL)
 
 
-def freeze(member):
-    member.process.send_signal(signal.SIGSTOP)
-    os.waitpid(member.process.pid, os.WUNTRACED)
-
-
-def followers(cluster):
-    leader = cluster.leader()
-    return [member for member in cluster if member is not leader]
+def logged(member, pattern):
+    return until(lambda: re.search(pattern, member.log()), f"the log line {pattern}")[0]
 
 
 # ---- Order and events
@@ -173,7 +167,7 @@ def followers(cluster):
 def test_an_event_comes_after_the_answer_that_set_its_watch_and_before_the_change_is_shown(start):
     """Otherwise the client drops the event. The ping goes to the leader, and the read does not."""
     cluster = start(3)
-    writer, reader, is_over = Client(cluster.leader()), Client(followers(cluster)[0]), threading.Event()
+    writer, reader, is_over = Client(cluster.leader()), Client(cluster.followers()[0]), threading.Event()
     writer.must(create("/a", b"0"))
     reader.must((9, Wire().text("/")))
 
@@ -197,24 +191,20 @@ def test_an_event_comes_after_the_answer_that_set_its_watch_and_before_the_chang
         thread.join()
 
 
-def test_a_member_of_three_is_never_standalone():
+def test_a_member_of_three_is_never_standalone(start):
     """Scripts that wait for a new cluster look at the mode."""
-    cluster, modes = Cluster(3), set()
-    try:
+    cluster, modes = start(3, wait=False), set()
+    deadline = time.monotonic() + WAIT
+    # Without pauses, because the wrong mode would not last long.
+    while b"Mode: leader" not in modes and time.monotonic() < deadline:
         for member in cluster:
-            member.run()
-        deadline = time.monotonic() + 60
-        while b"Mode: leader" not in modes and time.monotonic() < deadline:
-            for member in cluster:
-                with contextlib.suppress(OSError):
-                    modes.update(line for line in ask(member.port, b"srvr").splitlines() if line.startswith(b"Mode"))
-    finally:
-        cluster.terminate()
+            with contextlib.suppress(OSError):
+                modes.update(line for line in ask(member.port, b"srvr").splitlines() if line.startswith(b"Mode"))
     assert modes - {b"Mode: follower"} == {b"Mode: leader"}
 
 
 def test_a_read_sees_the_writes_before_it_and_none_behind_it(start):
-    client = Client(followers(start(3))[0])
+    client = Client(start(3).followers()[0])
     # Long answers interrupt a batch of reads.
     client.must(create("/a"), create("/long", bytes(100_000)))
     client.send(*[it for n in range(100) for it in (put("/a", b"%d" % n), get("/long"), PING, get("/long"), get("/a"))])
@@ -257,19 +247,19 @@ def test_no_event_is_lost_wherever_the_connection_is_cut(start):
 
 def test_a_member_that_takes_a_snapshot_disconnects_its_clients(start):
     cluster = start(3, "--snapshot-log-bytes", "1MiB")
-    behind = followers(cluster)[0]
+    behind = cluster.followers()[0]
     writer, reader = Client(cluster.leader()), Client(behind)
     writer.must(create("/a"), create("/big"))
     reader.must((9, Wire().text("/")), get("/a", watch=True))
-    freeze(behind)
+    behind.freeze()
     for _ in range(60):
         writer.must(put("/big", bytes(1_000_000)))
     writer.must(put("/a"), *[put("/big", bytes(1_000_000))] * 3)
-    behind.process.send_signal(signal.SIGCONT)
+    behind.thaw()
     with contextlib.suppress(*CLOSED):
         reader.next()
     if not reader.events:
-        await_answer(behind.port)
+        until(behind.is_ready)
         reader = Client(cluster.leader(), reader)
         reader.must(set_watches(reader.zxid, ["/a"]))
     assert reader.events == [(CHANGED, "/a")]
@@ -280,21 +270,24 @@ def test_a_member_that_takes_a_snapshot_disconnects_its_clients(start):
 
 def test_a_session_lives_for_its_timeout_after_the_last_request_or_connect(start):
     member = start()[0]
-    watcher, busy, returning = Client(member), Client(member, timeout=6_000), Client(member, timeout=6_000)
+    watcher, busy, returning = Client(member), Client(member, timeout=10_000), Client(member, timeout=10_000)
     busy.must(create("/busy", flags=EPHEMERAL))
     returning.must(create("/returning", flags=EPHEMERAL))
     watcher.must(exists("/busy", watch=True), exists("/returning", watch=True))
-    # Too early for a renewal of its own.
+    # The pauses are the input: a timeout that counted from an earlier request would end too soon.
+    # The first is too short for the request to get a renewal of its own.
     time.sleep(0.8)
     last = {"/busy": time.monotonic()}
     busy.must(exists("/"))
     time.sleep(1.5)
     last["/returning"] = time.monotonic()
-    assert Client(member, returning).timeout == 6_000
+    assert Client(member, returning).timeout == 10_000
     for _ in last:
         watcher.next()
         kind, path = watcher.events.pop()
-        assert kind == DELETED and 5.99 < time.monotonic() - last[path] < 20, path
+        lived = time.monotonic() - last[path]
+        assert kind == DELETED and lived > 9.99, path
+        assert lived < 20 or not TIME_LIMITS, path
     busy.assert_closed()
     assert Client(member, busy).timeout == 0
 
@@ -317,16 +310,16 @@ def test_a_clock_that_jumps_ends_no_session_early_or_late(start, tmp_path, monke
     watcher.must(exists("/a", watch=True))
 
     def is_ahead():
-        status = urllib.request.urlopen(f"http://127.0.0.1:{member.native}/v1/status")
-        return int(json.load(status)["unix_ms"]) / 1_000 > time.time() + 3_000
+        return int(member.status()["unix_ms"]) / 1_000 > time.time() + 3_000
 
     for offset in ("+1h", "-1h"):
         (tmp_path / "next").write_text(offset)
         (tmp_path / "next").replace(clock)
         until(lambda: is_ahead() == (offset == "+1h"))
         watcher.must(PING, put("/"))
+    # A session that ended late would last for an hour.
     until(lambda: watcher.call(PING) == 0 and watcher.events)
-    assert 8 < time.monotonic() - began < 30
+    assert time.monotonic() - began > 8
 
 
 def test_a_client_that_comes_from_another_cluster_hears_expired(start):
@@ -356,59 +349,61 @@ def test_a_session_that_moves_ends_its_older_connection(start):
 @pytest.mark.parametrize("hangs_up", [False, True])
 def test_a_member_that_wakes_up_does_not_take_a_session_back(start, hangs_up):
     cluster = start(3)
-    stalled, other = followers(cluster)
+    stalled, other = cluster.followers()
     first = Client(other)
     if not hangs_up:
         first.must(exists("/"))
     first.close()
-    freeze(stalled)
+    stalled.freeze()
     late = Client(stalled, first, waits=False)
     if hangs_up:
         late.close()
     newest = Client(other, first)
     newest.must(create("/a"))
-    stalled.process.send_signal(signal.SIGCONT)
+    stalled.thaw()
     with contextlib.suppress(ValueError, *CLOSED):
         late.connected()
-    await_answer(stalled.port)
+    until(stalled.is_ready)
+    # These writes pass through the member after the late connection has.
+    witness = Client(stalled)
     for _ in range(20):
+        witness.must(put("/"))
         newest.must(put("/a"))
-        time.sleep(0.02)
 
 
 def test_what_an_older_connection_had_on_its_way_is_not_done(start):
     cluster = start(3)
-    stalled, other = followers(cluster)
+    stalled, other = cluster.followers()
     for request in (create("/late"), (-11, b"")):
         old = Client(stalled)
         old.must(exists("/"))
-        freeze(stalled)
+        stalled.freeze()
         old.send(request)
         new = Client(other, old)
-        stalled.process.send_signal(signal.SIGCONT)
+        stalled.thaw()
         old.assert_closed()
-        await_answer(stalled.port)
+        until(stalled.is_ready)
         Client(stalled).must(put("/"))
         assert [new.call(put("/")), new.call(exists("/late"))] == [0, -101]
 
 
 def test_nodes_of_clients_that_are_gone_end_one_timeout_after_a_restart(start):
     cluster = start()
-    Client(cluster[0], timeout=4_000).must(create("/a", flags=EPHEMERAL))
-    cluster.stop()
+    Client(cluster[0], timeout=6_000).must(create("/a", flags=EPHEMERAL))
+    cluster.kill()
     began = time.monotonic()
     cluster.start()
     watcher = Client(cluster[0])
     until(lambda: watcher.call(exists("/a")) == -101)
-    assert time.monotonic() - began > 4
+    assert time.monotonic() - began > 6
 
 
 def test_a_leader_without_a_majority_answers_no_sync_and_no_ping(start):
-    cluster = start(3)
-    leader, others = cluster.leader(), followers(cluster)
+    cluster = start(3, election_timeout="3s")
+    leader, others = cluster.leader(), cluster.followers()
     syncing, pinging, idle = (Client(leader) for _ in range(3))
     for member in others:
-        member.stop()
+        member.kill()
     syncing.send((9, Wire().text("/")), get("/"))
     pinging.send(PING)
     for client in (syncing, pinging, idle):
@@ -424,22 +419,26 @@ def test_a_leader_without_a_majority_answers_no_sync_and_no_ping(start):
 def test_the_range_of_timeouts_can_be_set_and_the_log_says_who_got_less(start):
     member = start(1, "--zookeeper-max-session-timeout", "2m")[0]
     assert [Client(member, timeout=it).timeout for it in (1, 90_000, 180_000)] == [4_000, 90_000, 120_000]
-    assert re.search(r"180000 ms and gets 120000 ms.*127\.0\.0\.1:", member.log())
+    logged(member, r"180000 ms and gets 120000 ms.*127\.0\.0\.1:")
 
 
 def test_a_member_that_returns_gets_clients_again(start):
     cluster = start(3)
-    away, others = followers(cluster)[0], [followers(cluster)[1], cluster.leader()]
+    away, others = cluster.followers()[0], [cluster.followers()[1], cluster.leader()]
     clients = [(Client(member), member) for member in cluster for _ in range(10)]
     for n, (client, _) in enumerate(clients):
         client.must(create(f"/n{n}", flags=EPHEMERAL))
-    # Members look at each other once a second.
-    time.sleep(3)
-    away.stop()
+    # Members look at each other once a second. They must see it before it leaves, and miss it
+    # before its clients arrive.
+    for member, uptime in [(it, figure(it, "uptime")) for it in others]:
+        until(lambda: figure(member, "uptime") > uptime + 2_000)
+    away.kill()
+    for member in others:
+        until(lambda: not next(it["connected"] for it in member.status()["members"] if it["name"] == away.name))
     for n, (client, member) in enumerate(clients):
         if member is away:
             clients[n] = Client(others[n % 2], client), others[n % 2]
-    away.run()
+    away.start(wait=False)
 
     def has_its_share():
         for n, (client, member) in enumerate(clients):
@@ -450,7 +449,7 @@ def test_a_member_that_returns_gets_clients_again(start):
                 clients[n] = Client(member, client), member
         return sum(member is away for _, member in clients) >= 8
 
-    until(has_its_share, 90)
+    until(has_its_share)
     # Not one of the clients, because more of them may be sent away.
     Client(away).must(*[exists(f"/n{n}") for n in range(30)])
 
@@ -465,7 +464,7 @@ def test_a_write_over_the_limit_is_refused_alone(start):
     assert client.events == [(CHANGED, "/a")]
     client.send(put("/a", fits + bytes(21)), put("/a", bytes(4_000_000)), put("/a"))
     assert [client.answer() for _ in range(3)] == [-8, -8, 0]
-    assert re.search(r"1048596 bytes to /a: the limit is 1048575.*127\.0\.0\.1:", member.log())
+    logged(member, r"1048596 bytes to /a: the limit is 1048575.*127\.0\.0\.1:")
     larger = Client(start(1, "--max-request-bytes", "4MiB")[0])
     larger.must(create("/a", bytes(3_000_000)), get("/a"))
 
@@ -474,7 +473,7 @@ def test_a_multi_may_fill_its_frame_and_a_long_list_is_logged(start):
     member = start()[0]
     client, paths = Client(member), [f"/a/{n:0100}" for n in range(12_000)]
     client.must(create("/a"), multi(map(create, paths[:6_000])), multi(map(create, paths[6_000:])), children("/a"))
-    assert re.search(r"the answer for /a has 12\d{5} bytes", member.log())
+    logged(member, r"the answer for /a has 12\d{5} bytes")
     client.must(multi([(13, Wire().text("/").int(-1))] * 50_000), multi(map(delete, paths[:8_000])))
     assert client.call((104, Wire().text("/a"))) == 0 and client.body.int() == 4_000
 
@@ -488,9 +487,11 @@ def test_clients_that_ask_for_much_and_read_nothing_take_little_memory(start):
         it.send(*[get("/a")] * 900)
     for _ in range(100):
         client.must(put("/a", bytes(1_000_000)))
+        # The member closes a connection that takes nothing for 20 seconds.
+        assert greedy[0].answer() == 0
     assert memory(member.process.pid) - before < 300
     assert client.call(multi([get("/a")] * 10_000, 22)) == -8
-    assert [greedy[0].answer() for _ in range(900)] == [0] * 900
+    assert [greedy[0].answer() for _ in range(800)] == [0] * 800
 
 
 def test_watches_have_a_limit_and_end_with_their_connection(start):
@@ -500,7 +501,7 @@ def test_watches_have_a_limit_and_end_with_their_connection(start):
     with pytest.raises(CLOSED):
         for n in range(100):
             greedy.call(exists(f"/{n:0500000}", watch=True))
-    assert "--memory-buffer-limit" in until(lambda: re.search("closed the connection.*", member.log()))[0]
+    assert "--memory-buffer-limit" in logged(member, "closed the connection.*\n")
     until(lambda: figure(member, "watch_count") == 1)
 
 
@@ -511,7 +512,7 @@ def test_when_memory_is_full_clients_can_still_read_and_delete(start):
         for n in range(100):
             client.must(create(f"/n{n}", bytes(500_000)))
     Client(member, client).must(get("/n0"), delete("/n0"), delete("/n1"), create("/again"))
-    assert "memory" in until(lambda: re.search("closed the connection.*", member.log()))[0]
+    assert "memory" in logged(member, "closed the connection.*\n")
 
 
 def test_connections_are_counted_for_each_address(start):
@@ -522,9 +523,8 @@ def test_connections_are_counted_for_each_address(start):
     clients = [Client(member) for _ in range(3)]
     with pytest.raises(CLOSED):
         Client(member)
-    until(lambda: "--zookeeper-max-client-connections" in member.log())
-    metrics = urllib.request.urlopen(f"http://127.0.0.1:{member.native}/metrics").read().decode()
-    assert "tenure_zookeeper_connections_refused_total 1\n" in metrics and "tenure_zookeeper_connections 3\n" in metrics
+    logged(member, "--zookeeper-max-client-connections")
+    assert (member.metric("zookeeper_connections_refused_total"), member.metric("zookeeper_connections")) == (1, 3)
     assert clients[0].call((-11, b"")) == 0
     clients[0].assert_closed()
     Client(member).must(PING)
@@ -544,13 +544,18 @@ def test_any_number_may_be_an_xid(start):
 def test_probes_and_exporters_are_answered_and_leave_no_trace(start):
     member = start()[0]
     Client(member).must(PING)
-    log = member.log()
+    before = len(member.log())
     for _ in range(200):
         socket.create_connection(("127.0.0.1", member.port)).close()
     assert ask(member.port, b"ruok\n") == b"imok"
     assert b"not in the whitelist" in ask(member.port, b"wchp")
     assert all(re.fullmatch(r"zk_\w+\t[\w.-]+", line) for line in ask(member.port, b"mntr").decode().splitlines())
-    assert (figure(member, "znode_count"), member.log()) == (4, log)
+    assert figure(member, "znode_count") == 4
+    # The log is written in order, so this line comes after any line about the probes.
+    Client(member, timeout=700_000)
+    logged(member, "700000 ms")
+    (line,) = [it for it in member.log()[before:].splitlines() if re.search("client|connect|zookeeper", it, re.I)]
+    assert "700000 ms" in line
 
 
 def test_bad_input_gets_a_code_or_closes_only_its_connection(start):
@@ -576,55 +581,46 @@ def test_bad_input_gets_a_code_or_closes_only_its_connection(start):
 # ---- Who gets in
 
 
-def test_certificates_users_and_the_audit_log_apply_to_this_port(tmp_path):
-    cluster = Cluster(flags=["--auto-tls", "--client-cert-auth", "--audit-log", f"{tmp_path}/audit"])
-    member = cluster[0]
+def test_certificates_users_and_the_audit_log_apply_to_this_port(start, tmp_path):
+    member = start(1, "--auto-tls", "--client-cert-auth", "--audit-log", f"{tmp_path}/audit", wait=False)[0]
 
     def tls(name=None):
-        context = ssl.create_default_context(cafile=f"{member.folder}/ca.crt")
+        context = ssl.create_default_context(cafile=f"{member.directory}/ca.crt")
         if name:
-            context.load_cert_chain(f"{member.folder}/{name}.crt", f"{member.folder}/{name}.key")
+            context.load_cert_chain(f"{member.directory}/{name}.crt", f"{member.directory}/{name}.key")
         return context
 
-    def is_up():
-        with contextlib.suppress(OSError):
-            return ask(member.port, b"ruok") == b"imok"
-
-    try:
-        member.run()
-        until(is_up)
-        for name in ("root", "app", "stranger"):
-            tenure(member, f"certs client {name} --data-dir {member.name}")
-        for without_certificate in (None, tls()):
-            with pytest.raises(CLOSED):
-                Client(member, tls=without_certificate)
-        Client(member, tls=tls("stranger")).must(create("/app"), create("/secret"))
-
-        for words in (
-            "user add root --no-password",
-            "role add app",
-            "role grant app read,write nodes --prefix /app",
-            "user add app --no-password --role app",
-            "access enable --observe",
-            "access enable",
-        ):
-            tenure(member, f"{words} --endpoints 127.0.0.1:{member.native} --cacert ca.crt --cert root.crt --key root.key")
+    until(lambda: ask(member.port, b"ruok") == b"imok")
+    for name in ("root", "app", "stranger"):
+        tenure(member, f"certs client {name} --data-dir data")
+    for without_certificate in (None, tls()):
         with pytest.raises(CLOSED):
-            Client(member, tls=tls("stranger"))
-        app = Client(member, tls=tls("app"))
-        assert [app.call(it) for it in (put("/secret"), get("/secret"), put("/app", b"hidden"))] == [-102, -102, 0]
-        app.must(set_watches(0, ["/secret"]))
-        assert not app.events
+            Client(member, tls=without_certificate)
+    Client(member, tls=tls("stranger")).must(create("/app"), create("/secret"))
 
-        def lines():
-            lines = [json.loads(line) for line in (tmp_path / "audit").read_text().splitlines()]
-            return [(it["call"], it["names"], it["code"]) for it in lines if it["user"] == "app"]
+    for words in (
+        "user add root --no-password",
+        "role add app",
+        "role grant app read,write nodes --prefix /app",
+        "user add app --no-password --role app",
+        "access enable --observe",
+        "access enable",
+    ):
+        tenure(member, f"{words} --endpoints {member.endpoint} --cacert ca.crt --cert root.crt --key root.key")
+    with pytest.raises(CLOSED):
+        Client(member, tls=tls("stranger"))
+    app = Client(member, tls=tls("app"))
+    assert [app.call(it) for it in (put("/secret"), get("/secret"), put("/app", b"hidden"))] == [-102, -102, 0]
+    app.must(set_watches(0, ["/secret"]))
+    assert not app.events
 
-        until(lambda: len(lines()) == 4)
-        assert lines()[1:] == [
-            ("/zookeeper/SetData", {"path": ["/secret"]}, "PermissionDenied"),
-            ("/zookeeper/Get", {"path": ["/secret"]}, "PermissionDenied"),
-            ("/zookeeper/SetData", {"path": ["/app"]}, "OK"),
-        ]
-    finally:
-        cluster.terminate()
+    def lines():
+        lines = [json.loads(line) for line in (tmp_path / "audit").read_text().splitlines()]
+        return [(it["call"], it["names"], it["code"]) for it in lines if it["user"] == "app"]
+
+    until(lambda: len(lines()) == 4)
+    assert lines()[1:] == [
+        ("/zookeeper/SetData", {"path": ["/secret"]}, "PermissionDenied"),
+        ("/zookeeper/Get", {"path": ["/secret"]}, "PermissionDenied"),
+        ("/zookeeper/SetData", {"path": ["/app"]}, "OK"),
+    ]

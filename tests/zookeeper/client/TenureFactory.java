@@ -1,20 +1,16 @@
-import java.io.File;
 import java.io.IOException;
 import java.net.InetSocketAddress;
-import java.net.ServerSocket;
 import java.util.List;
 import java.util.Map;
 import org.apache.zookeeper.server.ServerCnxn;
 import org.apache.zookeeper.server.ServerCnxnFactory;
 import org.apache.zookeeper.server.ZooKeeperServer;
+import tenure.Member;
 
-/**
- * Starts a member of Tenure where ZooKeeper's own tests start a server. TENURE is the path of the
- * tenure binary.
- */
+/** Starts a member of Tenure where ZooKeeper's own tests start a server. */
 public class TenureFactory extends ServerCnxnFactory {
     private InetSocketAddress address;
-    private Process process;
+    private Member member;
 
     @Override
     public void configure(InetSocketAddress address, int most, int backlog, boolean secure) {
@@ -24,35 +20,19 @@ public class TenureFactory extends ServerCnxnFactory {
     @Override
     public void startup(ZooKeeperServer server, boolean starts) throws IOException {
         setZooKeeperServer(server);
-        File folder = new File(server.getTxnLogFactory().getSnapDir(), "tenure");
-        int[] ports = new int[2];
-        for (int at = 0; at < ports.length; at++) {
-            try (ServerSocket free = new ServerSocket(0)) {
-                ports[at] = free.getLocalPort();
-            }
-        }
-        ProcessBuilder tenure = new ProcessBuilder(System.getenv("TENURE"), "serve", "--unsafe-no-fsync",
-                "--data-dir", folder.getPath(), "--listen", "127.0.0.1:" + ports[0],
-                "--peer-listen", "127.0.0.1:" + ports[1], "--zookeeper", "127.0.0.1:" + address.getPort());
-        process = tenure.redirectErrorStream(true).redirectOutput(ProcessBuilder.Redirect.DISCARD).start();
-        Runtime.getRuntime().addShutdownHook(new Thread(process::destroyForcibly));
+        member = new Member(server.getTxnLogFactory().getSnapDir(), address.getPort(), List.of());
     }
 
     @Override
     public void shutdown() {
-        if (process != null) {
-            process.destroyForcibly();
-            join();
+        if (member != null) {
+            member.kill();
         }
     }
 
     @Override
     public void join() {
-        try {
-            process.waitFor();
-        } catch (InterruptedException stopped) {
-            Thread.currentThread().interrupt();
-        }
+        member.join();
     }
 
     @Override

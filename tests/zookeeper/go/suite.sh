@@ -14,6 +14,6 @@ left_out=$(sed -n 's/^- \([^:]*\):.*/^\1$/p' tests.txt | paste -sd '|')
 status=0
 ZOOKEEPER_BIN_PATH=$scratch go test -v -count=1 -vet=off -timeout 20m -skip "$left_out" "$@" \
     github.com/go-zookeeper/zk >"$scratch/log" 2>&1 || status=$?
-[ $status = 0 ] || grep -v '^FAIL' "$scratch/log"
+[ $status = 0 ] || sed -e '/^FAIL/d' -e 's/^--- FAIL: \([^ ]*\).*/FAIL \1\nrepeat: -run ^\1$/' "$scratch/log"
 echo "$(grep -c '^--- PASS' "$scratch/log") passed, $(grep -c '^--- FAIL' "$scratch/log") failed"
 exit $status

@@ -8,7 +8,7 @@ TENURE is the path of the tenure binary, and JARS the folder with the jars of HB
 import os
 
 from application import Setup, expect_numbers, java, kill, until
-from cluster import free_ports
+from launch import reserve_port
 
 COUNT = 1_000
 ROWS = os.path.join(os.path.dirname(os.path.abspath(__file__)), "Rows.java")
@@ -40,7 +40,7 @@ def configure(setup):
 
 
 def server(setup, role, main):
-    (port,) = free_ports(1)
+    port = reserve_port()
     command = java(*OPENS, f"org.apache.hadoop.hbase.{role}.{main}", f"-Dhbase.{role}.port={port}", "start")
     return setup.start(role, command)
 

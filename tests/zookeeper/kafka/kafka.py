@@ -6,7 +6,7 @@ TENURE is the path of the tenure binary, and JARS the folder with the jars of Ka
 """
 
 from application import Setup, expect_numbers, java, kill, listens, until
-from cluster import free_ports
+from launch import reserve_port
 
 COUNT = 1_000
 
@@ -56,7 +56,7 @@ def expect(setup, ports, topic, count):
 
 
 def main(setup):
-    ports = free_ports(2)
+    ports = reserve_port(), reserve_port()
     brokers = [broker(setup, number, port, zookeeper_mode(setup)) for number, port in enumerate(ports)]
     until("both brokers listen", lambda: all(map(listens, ports)))
     create(setup, ports, "orders")

@@ -12,7 +12,7 @@ import re
 import shutil
 
 from application import Setup, java, kill, until
-from cluster import free_ports
+from launch import reserve_port
 from kafka import COUNT, broker, configure, create, expect, produce, zookeeper_mode
 
 CONTROLLER = 3000
@@ -23,7 +23,7 @@ class Kafka:
 
     def __init__(self, setup):
         self.setup, self.broker, self.controller, self.topics = setup, None, None, []
-        self.port, self.controller_port = free_ports(2)
+        self.port, self.controller_port = reserve_port(), reserve_port()
         self.quorum = {
             "controller.quorum.voters": f"{CONTROLLER}@127.0.0.1:{self.controller_port}",
             "controller.listener.names": "CONTROLLER",
@@ -108,7 +108,7 @@ def main(setup):
     kafka.expect_topics()
     kafka.migrate()
     kafka.finish()
-    setup.stop_servers()
+    setup.servers.kill()
     kafka.add_topic("after")
     kafka.expect_topics()
 

@@ -11,7 +11,7 @@ import os
 import zipfile
 
 from application import Setup, expect_numbers, http, java, kill, until
-from cluster import free_ports
+from launch import reserve_port
 
 COUNT = 1_000
 NODE = os.path.join(os.path.dirname(os.path.abspath(__file__)), "Node.java")
@@ -75,7 +75,7 @@ def expect(port, count):
 
 
 def main(setup):
-    ports = one, other = free_ports(2)
+    ports = one, other = reserve_port(), reserve_port()
     # The first node becomes the overseer, so killing it forces that election too.
     first = node(setup, one)
     until("one node is live", lambda: live_nodes(one), 1)

@@ -1,9 +1,7 @@
 package org.apache.curator.test;
 
 import java.io.Closeable;
-import java.io.File;
 import java.io.IOException;
-import java.lang.ProcessBuilder.Redirect;
 import java.net.InetSocketAddress;
 import java.net.Socket;
 import java.nio.charset.StandardCharsets;
@@ -11,16 +9,14 @@ import java.util.ArrayList;
 import java.util.Collection;
 import java.util.List;
 import java.util.stream.Collectors;
+import tenure.Member;
 
-/**
- * Starts a member of Tenure where Curator's own tests start ZooKeeper. TENURE is the path of the
- * tenure binary.
- */
+/** Starts a member of Tenure where Curator's own tests start ZooKeeper. */
 public class TestingZooKeeperServer implements Closeable {
     private final QuorumConfigBuilder group;
     private final InstanceSpec spec;
     private final int port;
-    private Process process;
+    private Member member;
 
     public TestingZooKeeperServer(QuorumConfigBuilder group) {
         this(group, 0);
@@ -50,22 +46,17 @@ public class TestingZooKeeperServer implements Closeable {
     }
 
     public void start() throws Exception {
-        if (process != null) {
+        if (member != null) {
             return;
         }
-        File folder = new File(spec.getDataDirectory(), "tenure");
-        spec.getDataDirectory().mkdirs();
-        List<String> command = new ArrayList<>(List.of(System.getenv("TENURE"), "serve", "--unsafe-no-fsync",
-                "--name", "n" + spec.getServerId(), "--data-dir", folder.getPath(),
-                "--listen", "127.0.0.1:" + spec.getElectionPort(), "--peer-listen", "127.0.0.1:" + spec.getQuorumPort(),
-                "--zookeeper", "127.0.0.1:" + port));
+        List<String> flags = new ArrayList<>(
+                List.of("--name", "n" + spec.getServerId(), "--peer-listen", "127.0.0.1:" + spec.getQuorumPort()));
         if (group.size() > 1) {
-            command.addAll(List.of("--insecure", "--cluster", group.getInstanceSpecs().stream()
+            flags.addAll(List.of("--insecure", "--cluster", group.getInstanceSpecs().stream()
                     .map(it -> "n" + it.getServerId() + "=127.0.0.1:" + it.getQuorumPort()).collect(Collectors.joining(","))));
         }
-        process = new ProcessBuilder(command).redirectErrorStream(true).redirectOutput(Redirect.DISCARD).start();
-        Runtime.getRuntime().addShutdownHook(new Thread(process::destroyForcibly));
-        for (int tries = 0; tries < 200 && !answers(); tries++) {
+        member = new Member(spec.getDataDirectory(), port, flags);
+        while (member.isRunning() && !answers()) {
             Thread.sleep(20);
         }
     }
@@ -85,14 +76,9 @@ public class TestingZooKeeperServer implements Closeable {
     }
 
     public void kill() {
-        if (process != null) {
-            process.destroyForcibly();
-            try {
-                process.waitFor();
-            } catch (InterruptedException stopped) {
-                Thread.currentThread().interrupt();
-            }
-            process = null;
+        if (member != null) {
+            member.kill();
+            member = null;
         }
     }
 
