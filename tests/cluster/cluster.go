@@ -4,15 +4,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"io"
-	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
-	"strconv"
-	"strings"
+	"slices"
 	"sync"
-	"syscall"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -23,12 +18,12 @@ import (
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 // progressLimit is how long a majority may take to serve again after a fault, and every member
 // after a heal.
-const progressLimit = 10 * time.Second
+var progressLimit = launch.Limit(10 * time.Second)
 
 // cluster contains the members under test, with their network and disks.
 type cluster struct {
@@ -37,69 +32,36 @@ type cluster struct {
 	members []*member
 }
 
-// member is one process of the server, with its folder, disk and log.
+// member is a server with its disk.
 type member struct {
-	index      int
-	name       string
-	ip         string
-	port, peer int
-	folder     string
-	disk       *disk // nil on loopback
-	args       []string
-	net        *network
-	log        *os.File
-
-	mu      sync.Mutex
-	cmd     *exec.Cmd
-	done    chan struct{}
-	stopped bool // by SIGSTOP
-	killed  bool // by this test
-	lives   int
-	mayEnd  bool // its disk is full or broken, so it may exit
-	broken  bool // its disk must be replaced
+	*launch.Member
+	index  int
+	disk   *disk // nil on loopback
+	mayEnd bool  // its disk is full or broken, so it may exit
+	broken bool  // its disk must be replaced
 }
 
-func newCluster(o *options, net *network, folder string) (*cluster, error) {
-	c := &cluster{folder: folder, net: net}
-	names, urls := []string{}, []string{}
-	for i := range o.members {
-		m := &member{index: i, name: fmt.Sprintf("n%d", i), ip: "127.0.0.1", net: net, folder: filepath.Join(folder, fmt.Sprintf("n%d", i), "data")}
-		var err error
-		if net != nil {
-			m.ip, m.port, m.peer = nodeIP(i), 2379, 2380
-			if m.disk, err = newDisk(filepath.Join(folder, m.name+".image"), filepath.Dir(m.folder)); err != nil {
-				return nil, err
-			}
-		} else {
-			if err = os.MkdirAll(filepath.Dir(m.folder), 0o755); err != nil {
-				return nil, err
-			}
-			if m.port, err = launch.FreePort(); err != nil {
-				return nil, err
-			}
-			if m.peer, err = launch.FreePort(); err != nil {
-				return nil, err
-			}
-		}
-		if m.log, err = os.Create(filepath.Join(folder, "evidence", m.name+".log")); err != nil {
-			return nil, err
-		}
+func newCluster(o *options, net *network, folder string) (c *cluster, err error) {
+	c = &cluster{folder: folder, net: net}
+	servers := launch.New(o.command, folder, o.members)
+	for i, server := range servers {
+		m := &member{Member: server, index: i}
 		c.members = append(c.members, m)
-		names = append(names, fmt.Sprintf("%s=%s:%d", m.name, m.ip, m.peer))
-		urls = append(urls, fmt.Sprintf("%s=http://%s:%d", m.name, m.ip, m.peer))
-	}
-	for _, m := range c.members {
-		fill := strings.NewReplacer("{name}", m.name, "{dir}", m.folder, "{ip}", m.ip, "{port}", strconv.Itoa(m.port), "{peer}", strconv.Itoa(m.peer),
-			"{cluster}", strings.Join(names, ","), "{cluster_urls}", strings.Join(urls, ","))
-		for _, field := range strings.Fields(o.command) {
-			m.args = append(m.args, fill.Replace(field))
+		// Clients keep the address while the member is down.
+		m.Port = launch.Reserve()
+		if net != nil {
+			m.IP, m.Port, m.Peer = nodeIP(i), 2379, 2380
+			m.Enter = func() error { return enter(net.names[i], func() error { return nil }) }
+			if m.disk, err = newDisk(m.Dir+".image", m.Dir); err != nil {
+				return nil, err
+			}
+			m.Dir = filepath.Join(m.Dir, "data")
 		}
-		if err := m.start(); err != nil {
-			c.stop()
+		if m.Log, err = os.Create(filepath.Join(folder, "evidence", m.Name+".log")); err != nil {
 			return nil, err
 		}
 	}
-	return c, nil
+	return c, servers.Start()
 }
 
 func (c *cluster) place() string {
@@ -111,7 +73,7 @@ func (c *cluster) place() string {
 
 func (c *cluster) stop() {
 	for _, m := range c.members {
-		m.kill()
+		m.Kill()
 	}
 	for _, m := range c.members {
 		if m.disk != nil {
@@ -121,114 +83,22 @@ func (c *cluster) stop() {
 	}
 }
 
-func (m *member) start() error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	fmt.Fprintf(m.log, "---- start at %s\n", time.Now().Format("15:04:05.000"))
-	cmd := exec.Command(m.args[0], m.args[1:]...)
-	cmd.Stdout, cmd.Stderr = m.log, m.log
-	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-	done := make(chan struct{})
-	wait := func() {
-		_ = cmd.Wait()
-		fmt.Fprintf(m.log, "---- ended at %s: %v\n", time.Now().Format("15:04:05.000"), cmd.ProcessState)
-		close(done)
-	}
-	if err := startOnOwnThread(m.net, m.index, cmd.Start, wait); err != nil {
-		return fmt.Errorf("starting %s: %w", m.args[0], err)
-	}
-	m.cmd, m.done, m.stopped, m.killed = cmd, done, false, false
-	m.lives++
-	return nil
-}
-
-// life counts the starts of the process.
-func (m *member) life() int {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return m.lives
-}
-
-func (m *member) alive() bool {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.cmd == nil {
-		return false
-	}
-	select {
-	case <-m.done:
-		return false
-	default:
-		return true
-	}
-}
-
-// kill ends the process with SIGKILL and waits until it is gone.
-func (m *member) kill() {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	if m.cmd == nil {
-		return
-	}
-	select {
-	case <-m.done:
-	default:
-		m.killed = true
-		_ = m.cmd.Process.Kill()
-		<-m.done
-	}
-}
-
-// terminate asks the process to exit gracefully.
-func (m *member) terminate() error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.killed = true
-	return m.cmd.Process.Signal(syscall.SIGTERM)
-}
-
-// pause freezes the process, and resume lets it continue.
-func (m *member) pause() error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.stopped = true
-	return m.cmd.Process.Signal(syscall.SIGSTOP)
-}
-
-func (m *member) resume() error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.stopped = false
-	return m.cmd.Process.Signal(syscall.SIGCONT)
-}
-
 // limitFiles limits the size of each file of the member. Without a separate file system, this is
 // the closest thing to a full disk.
 func (m *member) limitFiles(bytes uint64) error {
-	m.mu.Lock()
-	defer m.mu.Unlock()
 	limit := unix.Rlimit{Cur: bytes, Max: unix.RLIM_INFINITY}
-	return unix.Prlimit(m.cmd.Process.Pid, unix.RLIMIT_FSIZE, &limit, nil)
+	return unix.Prlimit(m.Pid(), unix.RLIMIT_FSIZE, &limit, nil)
 }
 
 // endedByItself reports whether the process has ended although this test did not kill it and its
 // disk works.
-func (m *member) endedByItself() bool {
-	if m.alive() {
-		return false
-	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	return !m.killed && !m.mayEnd
-}
-
-func (m *member) addr() string { return fmt.Sprintf("%s:%d", m.ip, m.port) }
+func (m *member) endedByItself() bool { return m.Crashed() && !m.mayEnd }
 
 // addrs returns the client addresses of some members.
 func (c *cluster) addrs(members []int) []string {
 	addrs := make([]string, len(members))
 	for i, index := range members {
-		addrs[i] = c.members[index].addr()
+		addrs[i] = c.members[index].Addr()
 	}
 	return addrs
 }
@@ -242,14 +112,14 @@ var quickly = grpc.WithConnectParams(grpc.ConnectParams{
 
 func (c *cluster) client(members []int) (*clientv3.Client, error) {
 	return clientv3.New(clientv3.Config{
-		Endpoints: c.addrs(members), Logger: zap.NewNop(), DialTimeout: 5 * time.Second, DialOptions: []grpc.DialOption{quickly},
+		Endpoints: c.addrs(members), Logger: zap.NewNop(), DialTimeout: launch.Timeout, DialOptions: []grpc.DialOption{quickly},
 		DialKeepAliveTime: 10 * time.Second, DialKeepAliveTimeout: 2 * time.Second, MaxCallRecvMsgSize: 1 << 30,
 	})
 }
 
 // dial opens a plain connection to one member, without retries that would hide its errors.
 func (c *cluster) dial(index int) (*grpc.ClientConn, error) {
-	return grpc.NewClient("passthrough:///"+c.members[index].addr(), grpc.WithTransportCredentials(insecure.NewCredentials()), quickly,
+	return grpc.NewClient("passthrough:///"+c.members[index].Addr(), grpc.WithTransportCredentials(insecure.NewCredentials()), quickly,
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(1<<30)))
 }
 
@@ -266,37 +136,28 @@ func (c *cluster) call(index int, limit time.Duration, f func(context.Context, *
 }
 
 // leader asks every member, and returns the leader of the newest term.
-func (c *cluster) leader(patience time.Duration) (int, error) {
-	deadline := time.Now().Add(patience)
-	for {
-		answers := make([]*pb.StatusResponse, len(c.members))
+func (c *cluster) leader() (leader int, err error) {
+	err = launch.Until(progressLimit, func() error {
+		terms := make([]uint64, len(c.members)) // of the members that consider themselves the leader
 		var group sync.WaitGroup
 		for i := range c.members {
 			group.Go(func() {
-				_ = c.call(i, 600*time.Millisecond, func(ctx context.Context, conn *grpc.ClientConn) error {
-					answer, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
-					if err == nil {
-						answers[i] = answer
+				_ = c.call(i, 2*time.Second, func(ctx context.Context, conn *grpc.ClientConn) error {
+					status, err := pb.NewMaintenanceClient(conn).Status(ctx, &pb.StatusRequest{})
+					if err == nil && status.Leader != 0 && status.Leader == status.Header.MemberId {
+						terms[i] = status.RaftTerm
 					}
 					return err
 				})
 			})
 		}
 		group.Wait()
-		leader, term := -1, uint64(0)
-		for i, answer := range answers {
-			if answer != nil && answer.Leader != 0 && answer.Leader == answer.Header.MemberId && answer.RaftTerm > term {
-				leader, term = i, answer.RaftTerm
-			}
+		if leader = slices.Index(terms, slices.Max(terms)); terms[leader] == 0 {
+			return errors.New("no member claims to be the leader")
 		}
-		if leader >= 0 {
-			return leader, nil
-		}
-		if time.Now().After(deadline) {
-			return -1, fmt.Errorf("no member claims to be the leader within %v", patience)
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
+		return nil
+	})
+	return leader, err
 }
 
 // writeAndRead makes one write and one linearizable read at one member.
@@ -309,19 +170,24 @@ func writeAndRead(ctx context.Context, conn *grpc.ClientConn, key string) error 
 	return err
 }
 
-func (c *cluster) serves(index int, deadline time.Time) error {
-	for {
-		err := c.call(index, 1500*time.Millisecond, func(ctx context.Context, conn *grpc.ClientConn) error {
-			return writeAndRead(ctx, conn, fmt.Sprintf("progress/%d", index))
-		})
-		if err == nil {
+// serves waits until a member serves, or until ctx ends. A request may be lost in a fault, so
+// attempts are short. They grow after each timeout, because the machine may be slow.
+func (c *cluster) serves(ctx context.Context, index int, limit time.Duration) error {
+	attempt := 1500 * time.Millisecond
+	return launch.Until(limit, func() error {
+		if ctx.Err() != nil {
 			return nil
 		}
-		if time.Now().After(deadline) {
-			return fmt.Errorf("%s: %w", c.members[index].name, err)
+		began := time.Now()
+		err := c.call(index, attempt, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return writeAndRead(ctx, conn, fmt.Sprintf("progress/%d", index))
+		})
+		if err != nil {
+			attempt = max(attempt, time.Since(began)*3/2)
+			return fmt.Errorf("%s: %w", c.members[index].Name, err)
 		}
-		time.Sleep(30 * time.Millisecond)
-	}
+		return nil
+	})
 }
 
 // progress waits until each of these members answers a write and a linearizable read, and returns
@@ -331,11 +197,11 @@ func (c *cluster) progress(members []int, limit time.Duration) (time.Duration, e
 	problems := make([]error, len(members))
 	var group sync.WaitGroup
 	for i, index := range members {
-		group.Go(func() { problems[i] = c.serves(index, began.Add(limit)) })
+		group.Go(func() { problems[i] = c.serves(context.Background(), index, limit) })
 	}
 	group.Wait()
 	if err := errors.Join(problems...); err != nil {
-		return 0, fmt.Errorf("no progress within %v: %w", limit, err)
+		return 0, fmt.Errorf("no progress: %w", err)
 	}
 	return time.Since(began), nil
 }
@@ -343,9 +209,11 @@ func (c *cluster) progress(members []int, limit time.Duration) (time.Duration, e
 // anyProgress is like progress, but waits for only one of these members.
 func (c *cluster) anyProgress(members []int, limit time.Duration) (time.Duration, error) {
 	began := time.Now()
+	ctx, cancel := context.WithCancel(context.Background())
+	defer cancel()
 	outcomes := make(chan error, len(members))
 	for _, index := range members {
-		go func() { outcomes <- c.serves(index, began.Add(limit)) }()
+		go func() { outcomes <- c.serves(ctx, index, limit) }()
 	}
 	var problems []error
 	for range members {
@@ -355,19 +223,7 @@ func (c *cluster) anyProgress(members []int, limit time.Duration) (time.Duration
 		}
 		problems = append(problems, err)
 	}
-	return 0, fmt.Errorf("no progress within %v: %w", limit, errors.Join(problems...))
-}
-
-// page requests a health page.
-func (c *cluster) page(index int, path string, limit time.Duration) (int, error) {
-	client := http.Client{Timeout: limit, Transport: &http.Transport{DisableKeepAlives: true}}
-	answer, err := client.Get("http://" + c.members[index].addr() + path)
-	if err != nil {
-		return 0, err
-	}
-	defer answer.Body.Close()
-	_, err = io.Copy(io.Discard, answer.Body)
-	return answer.StatusCode, err
+	return 0, fmt.Errorf("no progress: %w", errors.Join(problems...))
 }
 
 func all(members int) []int {
@@ -379,15 +235,5 @@ func all(members int) []int {
 }
 
 func without(list []int, gone ...int) []int {
-	var left []int
-	for _, i := range list {
-		keep := true
-		for _, g := range gone {
-			keep = keep && i != g
-		}
-		if keep {
-			left = append(left, i)
-		}
-	}
-	return left
+	return slices.DeleteFunc(slices.Clone(list), func(i int) bool { return slices.Contains(gone, i) })
 }

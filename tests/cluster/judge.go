@@ -16,6 +16,8 @@ import (
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/proto"
+
+	"tenure.dev/tests/launch"
 )
 
 // ends contains the data of the members after the last heal, when all abandoned leases must have
@@ -29,21 +31,31 @@ type ends struct {
 // new leader gives it its whole TTL again, and ends it slightly late.
 const leaseGrace = 5 * time.Second
 
-// readEnds waits until abandoned leases must have ended. It then reads every register as part of
+// readEnds waits until the abandoned leases have ended. It then reads every register as part of
 // the history, and the data of each member.
 func readEnds(c *cluster, h *history) (*ends, error) {
 	if _, err := c.progress(all(len(c.members)), progressLimit); err != nil {
 		return nil, err
 	}
-	time.Sleep(leaseTTL*time.Second + leaseGrace)
+	// If a lease remains, judgeAbandoned reports its keys.
+	_ = launch.Until(launch.Limit(leaseTTL*time.Second+leaseGrace), func() error {
+		return c.call(0, progressLimit, func(ctx context.Context, conn *grpc.ClientConn) error {
+			list, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
+			if err == nil && len(list.Leases) > 0 {
+				err = errors.New("leases remain")
+			}
+			return err
+		})
+	})
 	e := &ends{}
-	if err := c.readRegisters(h, e); err != nil {
+	// An election may interrupt the read.
+	if err := launch.Until(progressLimit, func() error { return c.readRegisters(h, e) }); err != nil {
 		return nil, err
 	}
 	for i := range c.members {
 		image, err := c.image(i, e.revision)
 		if err != nil {
-			return nil, fmt.Errorf("the state of %s: %w", c.members[i].name, err)
+			return nil, fmt.Errorf("the state of %s: %w", c.members[i].Name, err)
 		}
 		e.images = append(e.images, image)
 	}
@@ -55,7 +67,7 @@ func (c *cluster) readRegisters(h *history, e *ends) error {
 	for _, o := range h.ops {
 		keys[o.Key] = true
 	}
-	return c.call(0, 30*time.Second, func(ctx context.Context, conn *grpc.ClientConn) error {
+	return c.call(0, launch.Timeout, func(ctx context.Context, conn *grpc.ClientConn) error {
 		kv := pb.NewKVClient(conn)
 		sent := h.now()
 		everything, err := kv.Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}})
@@ -86,23 +98,17 @@ func (c *cluster) readRegisters(h *history, e *ends) error {
 }
 
 // image returns the data of one member at a revision, as soon as it has reached that revision.
-func (c *cluster) image(index int, revision int64) ([]*mvccpb.KeyValue, error) {
-	deadline := time.Now().Add(progressLimit)
-	for {
-		var answer *pb.RangeResponse
-		err := c.call(index, progressLimit, func(ctx context.Context, conn *grpc.ClientConn) error {
-			var err error
-			answer, err = pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Serializable: true, Revision: revision})
+func (c *cluster) image(index int, revision int64) (kvs []*mvccpb.KeyValue, err error) {
+	err = launch.Until(progressLimit, func() error {
+		return c.call(index, progressLimit, func(ctx context.Context, conn *grpc.ClientConn) error {
+			response, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: []byte{0}, RangeEnd: []byte{0}, Serializable: true, Revision: revision})
+			if kvs = response.GetKvs(); err == nil && response.Header.Revision < revision {
+				err = fmt.Errorf("it has not reached revision %d", revision)
+			}
 			return err
 		})
-		if err == nil && answer.Header.Revision >= revision {
-			return answer.Kvs, nil
-		}
-		if time.Now().After(deadline) {
-			return nil, fmt.Errorf("it has not reached revision %d within %v: %w", revision, progressLimit, err)
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
+	})
+	return kvs, err
 }
 
 func (o *op) saw(kvs []*mvccpb.KeyValue) {
@@ -228,11 +234,11 @@ func judgeRegisters(h *history, evidence string) *verdict {
 	seen := observed(h)
 	for key, ops := range registers {
 		list := puzzle(ops, seen)
-		switch porcupine.CheckOperationsTimeout(model, list, 30*time.Second) {
+		switch porcupine.CheckOperationsTimeout(model, list, 5*time.Minute) {
 		case porcupine.Ok:
 			continue
 		case porcupine.Unknown:
-			v.add("%s: the checker has no result after 30 s for %d calls", key, len(list))
+			v.add("%s: the checker has no result after 5 min for %d calls", key, len(list))
 			continue
 		}
 		v.add("%s is not linearizable: %s", key, explain(list, ops, filepath.Join(evidence, strings.ReplaceAll(key, "/", "_"))))

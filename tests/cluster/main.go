@@ -10,9 +10,12 @@
 //   - A lease lasts for at least its TTL after the last renewal, and an abandoned one ends.
 //   - Watchers get every event once and in order.
 //   - All members have the same data at the end.
-//   - A majority serves again within ten seconds after every fault and every heal.
-//   - Without a majority, writes and linearizable reads are refused in time, while stale reads and
+//   - A majority serves again after every fault and every heal.
+//   - Without a majority, writes and linearizable reads are refused, while stale reads and
 //     /livez get an answer.
+//
+// With TENURE_TIME_LIMITS=1, a majority must serve within ten seconds, refusals must come within
+// two, and an abandoned lease may end at most five seconds late.
 //
 // Jumping clocks, and bugs that need one exact order of packets, are tested by the simulation.
 package main
@@ -24,8 +27,9 @@ import (
 	"math/rand/v2"
 	"os"
 	"path/filepath"
-	"strings"
 	"time"
+
+	"tenure.dev/tests/launch"
 )
 
 type options struct {
@@ -50,7 +54,7 @@ func main() {
 	flag.Uint64Var(&o.seed, "seed", uint64(time.Now().UnixNano()), "seed of the faults and of the clients' choices")
 	flag.DurationVar(&o.duration, "duration", 3*time.Minute, "start no further fault after this time")
 	flag.IntVar(&o.failovers, "failovers", 8, "kills of the leader before the other faults, to measure how long writes stop")
-	flag.DurationVar(&o.refusal, "refusal", 2*time.Second, "without a majority, a call must be refused within this time: one election timeout, and a margin for a busy machine")
+	flag.DurationVar(&o.refusal, "refusal", launch.Limit(2*time.Second), "without a majority, a call must be refused within this time")
 	flag.StringVar(&o.faults, "faults", "", "only faults whose names contain one of these texts, separated by commas")
 	flag.StringVar(&o.dir, "dir", os.TempDir(), "directory for the working folder")
 	flag.BoolVar(&o.check, "selfcheck", false, "test the checks: modify a real history in several ways, and require that each modification is detected")
@@ -84,28 +88,19 @@ func start(o *options) (int, error) {
 	return enclose(o)
 }
 
-// etcdCommand runs one member of the real etcd from the given binary.
-func etcdCommand(binary string) string {
-	return binary + " --name {name} --data-dir {dir} --listen-client-urls http://{ip}:{port} --advertise-client-urls http://{ip}:{port}" +
-		" --listen-peer-urls http://{ip}:{peer} --initial-advertise-peer-urls http://{ip}:{peer} --initial-cluster {cluster_urls}" +
-		" --initial-cluster-state new --log-level error"
-}
-
 // inside runs the whole test in the child process. Everything that it leaves behind disappears with
 // the process or with the folder.
 func inside(o *options, folder string) (int, error) {
-	if !strings.Contains(o.command, " ") {
-		o.command = etcdCommand(o.command)
+	if launch.IsEtcd(o.command) {
 		// etcd waits seven seconds for a leader, and twice as long for a read. Its error texts
 		// vary.
-		o.refusal, o.etcd = 16*time.Second, true
+		o.refusal, o.etcd = launch.Limit(16*time.Second), true
 	}
 	var net *network
 	if !o.loopback {
 		var err error
 		if net, err = newNetwork(o.members); err != nil {
-			fmt.Println("namespaces:", err)
-			return exitNoNamespaces, nil
+			return 2, fmt.Errorf("%s: %w", needsNamespaces, err)
 		}
 	}
 	t := &test{o: o, rng: rand.New(rand.NewPCG(o.seed, 1)), began: time.Now()}
@@ -127,7 +122,7 @@ func inside(o *options, folder string) (int, error) {
 	if t.failed > 0 {
 		c.stop()
 		if kept, err := t.keepEvidence(folder); err == nil {
-			fmt.Printf("output of the members and history of the clients: %s\nrepeat with: -seed %d -members %d -duration %v -faults '%s'\n", kept, o.seed, o.members, o.duration, o.faults)
+			fmt.Printf("output of the members and history of the clients: %s\n", kept)
 		}
 	}
 	fmt.Printf("%d passed, %d failed\n", t.passed, t.failed)
@@ -157,7 +152,11 @@ func (t *test) check(name string, err error) bool {
 		return true
 	}
 	t.failed++
-	fmt.Printf("FAIL %s: %v\n", name, err)
+	repeat := fmt.Sprintf("-seed %d -members %d -duration %v -faults '%s'", t.o.seed, t.o.members, t.o.duration, t.o.faults)
+	if t.o.check {
+		repeat = fmt.Sprintf("-seed %d -selfcheck", t.o.seed)
+	}
+	fmt.Printf("FAIL %s\nrepeat: %s\n  %v\n", name, repeat, err)
 	return false
 }
 
@@ -175,11 +174,6 @@ func (t *test) keepEvidence(folder string) (string, error) {
 // soak runs the test: failovers, then faults until the time is over, then the checks.
 func (t *test) soak() error {
 	c := t.cluster
-	slowest, err := c.progress(all(t.o.members), 30*time.Second)
-	if err != nil {
-		return fmt.Errorf("the members did not start: %w", err)
-	}
-	fmt.Printf("every member serves after %v\n", round(slowest))
 	t.history = newHistory()
 	clients, err := startClients(c, t.history, t.o.seed)
 	if err != nil {

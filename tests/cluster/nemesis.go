@@ -13,6 +13,8 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
+
+	"tenure.dev/tests/launch"
 )
 
 // nemesis causes one fault at a time while the clients are running. It requires progress during
@@ -133,13 +135,13 @@ func catalogue() []fault {
 		{name: "kill -9 of the leader", inject: (*nemesis).killLeader},
 		{name: "SIGTERM to the leader", inject: (*nemesis).stopLeader},
 		{name: "kill -9 of a follower", inject: func(n *nemesis, v victims) ([]int, error) {
-			n.cluster.members[v.others[0]].kill()
+			n.cluster.members[v.others[0]].Kill()
 			return append([]int{v.leader}, v.others[1:]...), nil
 		}},
 		{name: "kill -9 of three leaders in a row", inject: (*nemesis).killInARow},
 		{name: "kill -9 of all", inject: func(n *nemesis, _ victims) ([]int, error) {
 			for _, m := range n.cluster.members {
-				m.kill()
+				m.Kill()
 			}
 			return nil, nil
 		}},
@@ -149,10 +151,10 @@ func catalogue() []fault {
 		}},
 		{name: "SIGSTOP of the leader", hold: (ownerTTL + 2) * time.Second, inject: func(n *nemesis, v victims) ([]int, error) {
 			n.paused = true
-			return v.others, n.cluster.members[v.leader].pause()
+			return v.others, n.cluster.members[v.leader].Freeze()
 		}},
 		{name: "SIGSTOP of a follower", inject: func(n *nemesis, v victims) ([]int, error) {
-			return append([]int{v.leader}, v.others[1:]...), n.cluster.members[v.others[0]].pause()
+			return append([]int{v.leader}, v.others[1:]...), n.cluster.members[v.others[0]].Freeze()
 		}},
 		{name: "the leader stutters", inject: (*nemesis).stutter},
 		// The log can still be written, so no member may exit.
@@ -210,7 +212,9 @@ func (n *nemesis) rampage() error {
 		return errors.New("no fault matches -faults: -list shows all names")
 	}
 	made := map[string]bool{}
-	for time.Since(n.test.began) < o.duration {
+	// Even a slow machine runs the first faults, and at least one other.
+	isOver := func() bool { return time.Since(n.test.began) >= o.duration && n.rounds >= 3 }
+	for !isOver() {
 		n.test.rng.Shuffle(len(possible), func(a, b int) { possible[a], possible[b] = possible[b], possible[a] })
 		slices.SortStableFunc(possible, func(a, b fault) int {
 			switch {
@@ -222,7 +226,7 @@ func (n *nemesis) rampage() error {
 			return 1
 		})
 		for _, f := range possible {
-			if time.Since(n.test.began) >= o.duration {
+			if isOver() {
 				break
 			}
 			n.rounds++
@@ -238,7 +242,7 @@ func (n *nemesis) rampage() error {
 func (n *nemesis) round(title string, f fault) {
 	t := n.test
 	n.note = ""
-	leader, err := n.cluster.leader(progressLimit)
+	leader, err := n.cluster.leader()
 	if !t.check(title+": there is a leader", err) {
 		_ = n.heal()
 		return
@@ -256,12 +260,13 @@ func (n *nemesis) round(title string, f fault) {
 			line += fmt.Sprintf(": serves after %v", round(under))
 		}
 	}
+	// This is the length of the fault.
 	time.Sleep(max(f.hold, 800*time.Millisecond+time.Duration(t.rng.Int64N(int64(1800*time.Millisecond)))))
 	for _, m := range n.cluster.members {
 		if m.endedByItself() {
-			t.check(title, fmt.Errorf("%s has exited", m.name))
-		} else if !m.alive() && m.mayEnd {
-			n.note += fmt.Sprintf("; %s has stopped", m.name)
+			t.check(title, fmt.Errorf("%s has exited", m.Name))
+		} else if !m.Alive() && m.mayEnd {
+			n.note += fmt.Sprintf("; %s has stopped", m.Name)
 		}
 	}
 	t.check(title+": the heal", n.heal())
@@ -272,6 +277,7 @@ func (n *nemesis) round(title string, f fault) {
 	if t.failed == before {
 		fmt.Println("ok   " + line + n.note)
 	}
+	// The clients get a moment without a fault.
 	time.Sleep(300 * time.Millisecond)
 }
 
@@ -282,19 +288,19 @@ func (n *nemesis) heal() error {
 		problems = append(problems, n.cluster.net.set(noCuts(len(n.cluster.members))))
 	}
 	for _, m := range n.cluster.members {
-		if m.stopped {
-			problems = append(problems, m.resume())
+		if m.Frozen() {
+			problems = append(problems, m.Resume())
 		}
 		if m.broken {
-			m.kill()
+			m.Kill()
 			if m.disk != nil {
 				problems = append(problems, m.disk.replug())
 			}
 		} else if m.disk != nil {
 			problems = append(problems, m.disk.empty())
 		}
-		if !m.alive() {
-			problems = append(problems, m.start())
+		if !m.Alive() {
+			problems = append(problems, m.Spawn())
 		}
 		m.broken, m.mayEnd = false, false
 	}
@@ -344,11 +350,11 @@ func (n *nemesis) stutter(v victims) ([]int, error) {
 	m := n.cluster.members[v.leader]
 	for range 5 {
 		n.paused = true
-		if err := m.pause(); err != nil {
+		if err := m.Freeze(); err != nil {
 			return nil, err
 		}
 		n.pause(200*time.Millisecond, 1500*time.Millisecond)
-		if err := m.resume(); err != nil {
+		if err := m.Resume(); err != nil {
 			return nil, err
 		}
 		n.pause(50*time.Millisecond, 400*time.Millisecond)
@@ -364,7 +370,7 @@ func (n *nemesis) powerCut(members ...int) error {
 		problems = append(problems, m.disk.fail())
 	}
 	for _, index := range members {
-		n.cluster.members[index].kill()
+		n.cluster.members[index].Kill()
 	}
 	return errors.Join(problems...)
 }
@@ -393,7 +399,7 @@ func (n *nemesis) fill(index int, others []int) error {
 	end := time.Now().Add(4 * time.Second)
 	for i := range 4 {
 		group.Go(func() {
-			for k := 0; time.Now().Before(end) && m.alive(); k++ {
+			for k := 0; time.Now().Before(end) && m.Alive(); k++ {
 				_ = n.cluster.call(others[(i+k)%len(others)], time.Second, func(ctx context.Context, conn *grpc.ClientConn) error {
 					_, err := pb.NewKVClient(conn).Put(ctx, &pb.PutRequest{Key: fmt.Appendf(nil, "bulk/%d", i), Value: value})
 					return err
@@ -415,7 +421,7 @@ func (n *nemesis) killLeader(v victims) ([]int, error) {
 	defer p.stop()
 	n.pause(0, 50*time.Millisecond)
 	killed := time.Now()
-	n.cluster.members[v.leader].kill()
+	n.cluster.members[v.leader].Kill()
 	deadline := time.After(2 * progressLimit)
 	for {
 		select {
@@ -444,11 +450,11 @@ func (n *nemesis) stopLeader(v victims) ([]int, error) {
 	m := n.cluster.members[v.leader]
 	n.pause(200*time.Millisecond, 250*time.Millisecond)
 	last, longest := (<-p.acks).at, time.Duration(0)
-	if err := m.terminate(); err != nil {
+	if err := m.Terminate(); err != nil {
 		return nil, err
 	}
 	var over <-chan time.Time
-	ended, deadline := m.done, time.After(2*progressLimit)
+	ended, deadline := m.Done(), time.After(2*progressLimit)
 	for {
 		select {
 		case ack := <-p.acks:
@@ -456,14 +462,15 @@ func (n *nemesis) stopLeader(v victims) ([]int, error) {
 				longest, last = max(longest, ack.at.Sub(last)), ack.at
 			}
 		case <-ended:
-			ended, over = nil, time.After(2*time.Second)
+			// The measurement covers two seconds after the exit.
+			ended, deadline, over = nil, nil, time.After(2*time.Second)
 		case <-over:
 			longest = max(longest, time.Since(last))
 			n.test.handovers = append(n.test.handovers, longest)
 			n.note = fmt.Sprintf("; no writes for %v", round(longest))
 			return v.others, nil
 		case <-deadline:
-			return nil, fmt.Errorf("%s has not exited %v after SIGTERM", m.name, 2*progressLimit)
+			return nil, fmt.Errorf("%s has not exited %v after SIGTERM", m.Name, 2*progressLimit)
 		}
 	}
 }
@@ -526,10 +533,10 @@ func (n *nemesis) killInARow(v victims) ([]int, error) {
 		if _, err := n.killLeader(v); err != nil {
 			return nil, err
 		}
-		if err := n.cluster.members[v.leader].start(); err != nil {
+		if err := n.cluster.members[v.leader].Spawn(); err != nil {
 			return nil, err
 		}
-		leader, err := n.cluster.leader(progressLimit)
+		leader, err := n.cluster.leader()
 		if err != nil {
 			return nil, err
 		}
@@ -572,7 +579,7 @@ func (n *nemesis) cutAll(v victims) ([]int, error) {
 func (n *nemesis) killOthers(v victims) ([]int, error) {
 	minority := len(n.cluster.members) / 2
 	for _, index := range v.others[minority-1:] {
-		n.cluster.members[index].kill()
+		n.cluster.members[index].Kill()
 	}
 	n.expectRefusals(append([]int{v.leader}, v.others[:minority-1]...))
 	return nil, nil
@@ -590,14 +597,11 @@ type answer struct {
 }
 
 // refusals calls members without a majority: at once, when the old leader may not have noticed it,
-// and again after all members have.
+// and again after the first refusals have shown that all members have.
 func (n *nemesis) refusals(members []int) []answer {
 	var mu sync.Mutex
 	var answers []answer
-	for _, wave := range []string{"at once", "after three seconds"} {
-		if wave != "at once" {
-			time.Sleep(3 * time.Second)
-		}
+	for _, wave := range []string{"at once", "again"} {
 		var group sync.WaitGroup
 		for _, index := range members {
 			for what, ask := range n.questions(index, wave != "at once") {
@@ -634,7 +638,7 @@ func (n *nemesis) questions(index int, settled bool) map[string]func() error {
 	}
 	page := func(path string, well bool, limit time.Duration) func() error {
 		return func() error {
-			code, err := n.cluster.page(index, path, limit)
+			code, _, err := n.cluster.members[index].Get(path, limit)
 			if err == nil && (code == 200) != well {
 				return fmt.Errorf("status %d", code)
 			}
@@ -652,12 +656,12 @@ func (n *nemesis) questions(index int, settled bool) map[string]func() error {
 			return err
 		}),
 		"a stale read is answered": func() error {
-			return n.cluster.call(index, 2*time.Second, func(ctx context.Context, conn *grpc.ClientConn) error {
+			return n.cluster.call(index, launch.Limit(2*time.Second), func(ctx context.Context, conn *grpc.ClientConn) error {
 				_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: key, Serializable: true})
 				return err
 			})
 		},
-		"/livez succeeds": page("/livez", true, 2*time.Second),
+		"/livez succeeds": page("/livez", true, launch.Limit(2*time.Second)),
 	}
 	if settled {
 		questions["/readyz fails"] = page("/readyz", false, limit)

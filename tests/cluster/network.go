@@ -10,6 +10,8 @@ import (
 	"time"
 
 	"golang.org/x/sys/unix"
+
+	"tenure.dev/tests/launch"
 )
 
 // network is a star. Each member has a network namespace, the clients use the one of this process,
@@ -199,7 +201,7 @@ func (n *network) set(wanted cuts) error {
 		}
 	}
 	n.cut = wanted
-	return n.verify(wanted, 3*time.Second)
+	return n.verify(wanted, launch.Timeout)
 }
 
 func (n *network) verify(wanted cuts, patience time.Duration) error {
@@ -237,25 +239,4 @@ func (n *network) verify(wanted cuts, patience time.Duration) error {
 			return fmt.Errorf("%s", missing)
 		}
 	}
-}
-
-// startOnOwnThread starts a process in the namespace of a member, and keeps the thread until the
-// process has ended. Otherwise, the process would be killed when the thread ends.
-func startOnOwnThread(n *network, index int, begin func() error, wait func()) error {
-	began := make(chan error, 1)
-	go func() {
-		runtime.LockOSThread()
-		start := func() error { return begin() }
-		var err error
-		if n != nil {
-			err = enter(n.names[index], start)
-		} else {
-			err = start()
-		}
-		began <- err
-		if err == nil {
-			wait()
-		}
-	}()
-	return <-began
 }

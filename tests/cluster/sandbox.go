@@ -20,12 +20,12 @@ import (
 // namespaces and mounts, so no clean-up can be missed.
 
 const (
-	insideVariable   = "CLUSTER_INSIDE" // contains the working folder
-	folderPrefix     = "tenure-cluster-"
-	exitNoNamespaces = 77
+	insideVariable  = "CLUSTER_INSIDE" // contains the working folder
+	folderPrefix    = "tenure-cluster-"
+	needsNamespaces = "network and disk faults need root and namespaces; -loopback runs only the others"
 )
 
-// enclose runs the test in its own namespaces, or on loopback if they are not available.
+// enclose runs the test in its own namespaces, or on loopback with -loopback.
 // Afterwards, it removes the working folder.
 func enclose(o *options) (int, error) {
 	sweep(o.dir)
@@ -37,18 +37,14 @@ func enclose(o *options) (int, error) {
 		return 2, err
 	}
 	defer os.RemoveAll(folder)
-	if !o.loopback {
-		code, err := child(o, folder, unix.CLONE_NEWPID|unix.CLONE_NEWNS|unix.CLONE_NEWNET)
-		if err == nil && code != exitNoNamespaces {
-			return code, nil
-		}
-		if err != nil && !errors.Is(err, os.ErrPermission) && !errors.Is(err, syscall.EPERM) && !errors.Is(err, syscall.ENOSYS) {
-			return 2, err
-		}
-		o.loopback = true
+	if o.loopback {
+		return child(o, folder, 0)
 	}
-	fmt.Printf("network namespaces are not available, or not wanted: running without network faults, on loopback\n")
-	return child(o, folder, 0)
+	code, err := child(o, folder, unix.CLONE_NEWPID|unix.CLONE_NEWNS|unix.CLONE_NEWNET)
+	if errors.Is(err, os.ErrPermission) || errors.Is(err, syscall.ENOSYS) {
+		err = fmt.Errorf("%s: %w", needsNamespaces, err)
+	}
+	return code, err
 }
 
 func child(o *options, folder string, flags uintptr) (int, error) {
@@ -56,9 +52,6 @@ func child(o *options, folder string, flags uintptr) (int, error) {
 	// process.
 	runtime.LockOSThread()
 	args := append(os.Args[1:len(os.Args):len(os.Args)], "-seed", strconv.FormatUint(o.seed, 10))
-	if o.loopback {
-		args = append(args, "-loopback")
-	}
 	cmd := exec.Command("/proc/self/exe", args...)
 	cmd.Env = append(os.Environ(), insideVariable+"="+folder)
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr

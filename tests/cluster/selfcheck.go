@@ -6,10 +6,13 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
+	"syscall"
 	"time"
 
 	"go.etcd.io/etcd/api/v3/mvccpb"
 	"google.golang.org/protobuf/proto"
+
+	"tenure.dev/tests/launch"
 )
 
 // spoiler modifies a correct history, or the data of the members, in one small way that no correct
@@ -100,11 +103,12 @@ func spoilers() []spoiler {
 			return false
 		}},
 		{"a read has an older revision than the write before it", byRevisions, func(h *history, _ *ends) bool {
+			first := h.ops[slices.IndexFunc(h.ops, func(o op) bool { return o.Outcome == answered })]
 			return change(h.ops, func(o *op) bool {
-				if o.Kind != read || o.Outcome != answered || o.Call < int64(time.Second) {
+				if o.Kind != read || o.Outcome != answered || o.Call <= first.Return {
 					return false
 				}
-				o.Rev -= 20
+				o.Rev = first.Rev - 1
 				return true
 			})
 		}},
@@ -144,44 +148,34 @@ func spoilers() []spoiler {
 			})
 		}},
 		{"a member goes back in time", byStale, func(h *history, _ *ends) bool {
-			slices.Reverse(h.stale)
-			return change(h.stale, func(s *staleRead) bool {
-				s.Rev, s.Got, s.GotRev = 1, "", 0
-				return true
-			})
+			s := h.stale[0]
+			s.Call, s.Return, s.Rev, s.Got, s.GotRev = s.Return+1, s.Return+2, s.Rev-1, "", 0
+			h.stale = append(h.stale, s)
+			return true
 		}},
 		{"a second owner begins before the lease of the first one has ended", byHolds, func(h *history, _ *ends) bool {
-			slices.SortFunc(h.holds, func(a, b hold) int { return int(a.From - b.From) })
-			for i := 1; i < len(h.holds); i++ {
-				if h.holds[i].Name == h.holds[i-1].Name {
-					h.holds[i-1].Until = h.holds[i].From + 1
-					return true
-				}
+			for before, after := range successions(h) {
+				h.holds[slices.Index(h.holds, before)].Until = after.From + 1
+				return true
 			}
 			return false
 		}},
 		{"a token is issued twice", byTokens, func(h *history, _ *ends) bool {
-			slices.SortFunc(h.holds, func(a, b hold) int { return int(a.From - b.From) })
-			for i := 1; i < len(h.holds); i++ {
-				if h.holds[i].Name == h.holds[i-1].Name {
-					h.holds[i].Token = h.holds[i-1].Token
-					return true
-				}
+			for before, after := range successions(h) {
+				h.holds[slices.Index(h.holds, after)].Token = before.Token
+				return true
 			}
 			return false
 		}},
 		{"two owners write the same number", byCounts, func(h *history, _ *ends) bool {
-			if len(h.counts) < 2 || h.counts[0].Outcome != answered {
-				return false
-			}
-			again := h.counts[0]
+			again := h.counts[slices.IndexFunc(h.counts, isCounted)]
 			again.Token++
 			h.counts = append(h.counts, again)
 			return true
 		}},
 		{"a lease that is renewed is reported as gone", byLeases, func(h *history, _ *ends) bool {
 			return change(h.leases, func(e *leaseEvent) bool {
-				if e.What != granted {
+				if e.What != granted || e.Return-e.Call > int64(time.Second) {
 					return false
 				}
 				again := *e
@@ -258,9 +252,6 @@ func loseOne(h *history, e *ends) bool {
 // must fail.
 func (t *test) selfcheck() error {
 	c := t.cluster
-	if _, err := c.progress(all(t.o.members), 30*time.Second); err != nil {
-		return fmt.Errorf("the members did not start: %w", err)
-	}
 	t.history = newHistory()
 	clients, err := startClients(c, t.history, t.o.seed)
 	if err != nil {
@@ -268,9 +259,10 @@ func (t *test) selfcheck() error {
 	}
 	defer clients.stop()
 	n := &nemesis{test: t, cluster: c, clients: clients}
-	time.Sleep(5 * time.Second)
+	if err := launch.Until(5*launch.Timeout, t.history.hasEnough); err != nil {
+		return err
+	}
 	n.round("an unmodified history", faultNamed("kill -9 of the leader"))
-	time.Sleep(5 * time.Second)
 	clients.stop()
 	e, err := readEnds(c, t.history)
 	if err != nil {
@@ -303,6 +295,27 @@ func (t *test) selfcheck() error {
 	return nil
 }
 
+func isCounted(c count) bool { return c.Outcome == answered }
+
+// hasEnough returns nil when the history contains something for every spoiler.
+func (h *history) hasEnough() error {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	// One spoiler needs a key that is no longer used, and whose calls were all answered.
+	open, isSettled := map[string]bool{}, false
+	for _, o := range h.ops {
+		open[o.Key] = open[o.Key] || o.Outcome != answered
+	}
+	for _, o := range h.ops {
+		isOld := (o.Call/int64(epoch)+1)*int64(epoch)+int64(callLimit) < h.now()
+		isSettled = isSettled || isOld && o.Key[:4] == "pair" && o.Kind == write && !open[o.Key]
+	}
+	if !isSettled || len(h.ops) < 400 || len(h.stale) == 0 || len(h.holds) < 5 || len(h.events) < 50 || !slices.ContainsFunc(h.counts, isCounted) {
+		return errors.New("the history is too short")
+	}
+	return nil
+}
+
 func firstProblem(verdicts []*verdict) error {
 	for _, v := range verdicts {
 		if err := v.err(); err != nil {
@@ -323,12 +336,6 @@ func (e *ends) copied() *ends {
 // checkAskers tests the checks that call members, in situations where they must fail.
 func (t *test) checkAskers(n *nemesis) {
 	c := t.cluster
-	wrong := 0
-	for _, a := range n.refusals([]int{0}) {
-		if a.err != nil {
-			wrong++
-		}
-	}
 	noticed := func(name string, yes bool) {
 		var err error
 		if !yes {
@@ -339,7 +346,13 @@ func (t *test) checkAskers(n *nemesis) {
 		}
 	}
 	// Five of nine checks must fail: the writes and reads of both waves, and /readyz.
-	noticed("a healthy cluster does not refuse like a minority", wrong == 5)
+	// After an election, the cluster has to become healthy first.
+	noticed("a healthy cluster does not refuse like a minority", launch.Until(launch.Timeout, func() error {
+		if wrong := slices.DeleteFunc(n.refusals([]int{0}), func(a answer) bool { return a.err == nil }); len(wrong) != 5 {
+			return fmt.Errorf("%d checks fail", len(wrong))
+		}
+		return nil
+	}) == nil)
 	if c.net != nil {
 		wanted := noCuts(t.o.members)
 		wanted.both(0, 1)
@@ -349,14 +362,14 @@ func (t *test) checkAskers(n *nemesis) {
 		_ = c.net.set(noCuts(t.o.members))
 	}
 	for _, m := range c.members[:t.o.members/2+1] {
-		_ = m.pause()
+		_ = m.Freeze()
 	}
 	_, err := c.anyProgress(all(t.o.members), 2*time.Second)
 	noticed("a cluster without a majority makes no progress", err != nil)
 	for _, m := range c.members[:t.o.members/2+1] {
-		_ = m.resume()
+		_ = m.Resume()
 	}
-	c.members[0].kill()
-	c.members[0].killed = false
+	_ = syscall.Kill(c.members[0].Pid(), syscall.SIGKILL)
+	<-c.members[0].Done()
 	noticed("a member has exited", c.members[0].endedByItself())
 }

@@ -13,6 +13,8 @@ import (
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
+
+	"tenure.dev/tests/launch"
 )
 
 const (
@@ -61,9 +63,9 @@ func startClients(c *cluster, h *history, seed uint64) (*clients, error) {
 	var problems []error
 	for _, m := range c.members {
 		for range 2 {
-			problems = append(problems, start([]int{m.index}, m.name, (*worker).useRegisters))
+			problems = append(problems, start([]int{m.index}, m.Name, (*worker).useRegisters))
 		}
-		problems = append(problems, start([]int{m.index}, m.name, (*worker).addKeys), start([]int{m.index}, m.name, (*worker).watchKeys))
+		problems = append(problems, start([]int{m.index}, m.Name, (*worker).addKeys), start([]int{m.index}, m.Name, (*worker).watchKeys))
 	}
 	problems = append(problems, start(everyone, "any", (*worker).watchKeys))
 	for range roamers {
@@ -236,9 +238,9 @@ func (w *worker) ask(ctx context.Context, o *op) error {
 func (w *worker) readStale(ctx context.Context, key string) {
 	call, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	life, sent := w.only.life(), w.history().now()
+	life, sent := w.only.Starts(), w.history().now()
 	answer, err := w.client.Get(call, key, clientv3.WithSerializable())
-	if err != nil || life != w.only.life() {
+	if err != nil || life != w.only.Starts() {
 		return
 	}
 	s := staleRead{At: w.only.index, Life: life, Key: key, Rev: answer.Header.Revision, Call: sent, Return: w.history().now()}
@@ -320,7 +322,7 @@ func (w *worker) watchKeys(ctx context.Context) {
 
 // watchLimit is longer than progressLimit, because a disconnected client notices a dead connection
 // only after 12 s, with its own pings.
-const watchLimit = 20 * time.Second
+var watchLimit = launch.Limit(20 * time.Second)
 
 // watchersCatchUp writes a key, and waits until every watcher has received it.
 func (w *clients) watchersCatchUp(c *cluster) (time.Duration, error) {
@@ -332,19 +334,21 @@ func (w *clients) watchersCatchUp(c *cluster) (time.Duration, error) {
 	defer client.Close()
 	ctx, cancel := context.WithTimeout(context.Background(), progressLimit)
 	defer cancel()
-	if _, err := client.Put(ctx, key, key); err != nil {
+	// An election may interrupt the write, and each key must be written only once.
+	err = launch.Until(progressLimit, func() error {
+		_, err := client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).Then(clientv3.OpPut(key, key)).Commit()
+		return err
+	})
+	if err != nil {
 		return 0, err
 	}
-	for {
-		behind := w.history.behind(key)
-		if len(behind) == 0 {
-			return time.Since(began), nil
+	err = launch.Until(watchLimit, func() error {
+		if behind := w.history.behind(key); len(behind) > 0 {
+			return fmt.Errorf("the watchers at %v have not received a key", behind)
 		}
-		if time.Since(began) > watchLimit {
-			return 0, fmt.Errorf("watchers that have not received a key within %v: at %v", watchLimit, behind)
-		}
-		time.Sleep(20 * time.Millisecond)
-	}
+		return nil
+	})
+	return time.Since(began), err
 }
 
 // behind returns the members whose watchers have not received this key yet.

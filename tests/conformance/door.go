@@ -10,6 +10,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"tenure.dev/tests/launch"
 )
 
 // door is a proxy between the client and one member. It only copies bytes, so it works for HTTP/1.1
@@ -171,7 +173,7 @@ func (l *link) reset() {
 }
 
 func (d *door) serve(client *net.TCPConn) {
-	member, err := net.DialTimeout("tcp", d.member, 5*time.Second)
+	member, err := net.DialTimeout("tcp", d.member, launch.Timeout)
 	if err != nil {
 		_ = client.SetLinger(0)
 		client.Close()

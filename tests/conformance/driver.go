@@ -12,6 +12,8 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"tenure.dev/tests/launch"
 )
 
 // driver is the process under test: a small program around a client. It reads one call per line,
@@ -71,7 +73,7 @@ func startDriver(client client, endpoints []string) (*driver, error) {
 	return d, nil
 }
 
-// ready waits until the driver answers, so that no scenario includes its start.
+// ready waits until the driver has started, and has read all earlier calls.
 func (d *driver) ready() error {
 	waiting, err := d.call(map[string]any{"call": "no such call", "args": map[string]any{}})
 	if err == nil {
@@ -80,7 +82,7 @@ func (d *driver) ready() error {
 			if ok && reply.Error != nil {
 				return nil
 			}
-		case <-time.After(patience):
+		case <-time.After(launch.Timeout):
 		}
 	}
 	return fmt.Errorf("the driver does not say `unsupported` to a call that does not exist; its last words:\n%s", d.lastWords())

@@ -23,6 +23,8 @@ import (
 	"strings"
 	"sync"
 	"time"
+
+	"tenure.dev/tests/launch"
 )
 
 // verdict is the result of a scenario with a client.
@@ -40,8 +42,8 @@ func main() {
 	build := flag.Bool("build", false, "build the drivers of this repository first")
 	list := flag.Bool("list", false, "list the scenarios without running them")
 	flag.StringVar(&o.table, "table", "", "compare the table in this `file` with the results; with UPDATE=1, write it")
-	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected")
-	flag.IntVar(&o.parallel, "parallel", 16, "the number of scenarios that run at the same time")
+	flag.BoolVar(&o.selfcheck, "selfcheck", false, "add bugs to a copy of the Python client, and fail if they are not detected; with -table, beside the scenarios")
+	flag.IntVar(&o.parallel, "parallel", 32, "the number of scenarios that run at the same time")
 	flag.Parse()
 	ok, err := run(o, *only, *list, *build)
 	if err != nil {
@@ -106,7 +108,7 @@ func run(o options, only string, list, build bool) (bool, error) {
 		}
 	}
 	for _, client := range o.clients {
-		driver, err := startDriver(client, []string{home + ":1"})
+		driver, err := startDriver(client, []string{fmt.Sprint("127.0.0.1:", launch.Reserve())})
 		if err == nil {
 			err = driver.ready()
 			driver.kill()
@@ -115,14 +117,20 @@ func run(o options, only string, list, build bool) (bool, error) {
 			return false, fmt.Errorf("%s: %w", client.Name, err)
 		}
 	}
+	var (
+		passed, failed int
+		verdicts       []verdict
+		group          sync.WaitGroup
+	)
 	if o.selfcheck {
-		return selfcheck(o, all)
+		group.Go(func() { passed, failed, err = selfcheck(o, all, pattern) })
 	}
-	if o.table != "" && only != "" {
-		return false, errors.New("-table needs every scenario: leave out -only")
+	if !o.selfcheck || o.table != "" {
+		verdicts = playAll(o, chosen)
 	}
-	verdicts := playAll(o, chosen)
-	passed, failed := 0, 0
+	if group.Wait(); err != nil {
+		return false, err
+	}
 	for _, it := range verdicts {
 		switch {
 		case it.err == nil:
@@ -131,9 +139,10 @@ func run(o options, only string, list, build bool) (bool, error) {
 			failed++
 		}
 	}
-	if o.table != "" {
+	// Only a run of all scenarios can be compared with the table.
+	if o.table != "" && only == "" {
 		if err := compareTable(o.table, table(o.clients, chosen, verdicts)); err != nil {
-			fmt.Println(err)
+			fmt.Printf("FAIL the table of the clients\nrepeat: -table %s\n  %v\n", o.table, err)
 			failed++
 		}
 	}
@@ -161,7 +170,7 @@ func playAll(o options, chosen []scenario) []verdict {
 			group.Go(func() {
 				defer func() { <-places }()
 				began := time.Now()
-				err := play(o.binary, o.clients[c], chosen[s])
+				err := play(o.binary, o.clients[c], chosen[s], launch.Timeout)
 				it := verdict{client: c, scenario: s, err: err, took: time.Since(began)}
 				mu.Lock()
 				defer mu.Unlock()
@@ -181,8 +190,9 @@ func report(client string, s scenario, it verdict) {
 	} else if it.err != nil {
 		word = "FAIL"
 	}
-	fmt.Printf("%-5s %-10s %-32s %4.1f s\n", word, client, s.Name, it.took.Seconds())
+	text := fmt.Sprintf("%-5s %-10s %-32s %4.1f s\n", word, client, s.Name, it.took.Seconds())
 	if word == "FAIL" {
-		fmt.Printf("      promise: %s\n      %s\n", s.Promise, strings.ReplaceAll(it.err.Error(), "\n", "\n      "))
+		text += fmt.Sprintf("repeat: -only '^%s$'\n      promise: %s\n      %s\n", s.Name, s.Promise, strings.ReplaceAll(it.err.Error(), "\n", "\n      "))
 	}
+	fmt.Print(text)
 }

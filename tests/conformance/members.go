@@ -2,7 +2,6 @@ package main
 
 import (
 	"bytes"
-	"context"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -11,66 +10,38 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
+	"slices"
 	"strings"
-	"sync/atomic"
-	"syscall"
-	"time"
 
 	"github.com/google/uuid"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
-
-// Each run has its own loopback address, and counts ports on it. The system does not assign these
-// ports to connections, so a killed member finds its port free again.
-var (
-	home     = fmt.Sprintf("127.%d.%d.1", 1+os.Getpid()%254, os.Getpid()/254%256)
-	lastPort atomic.Int32
-)
-
-const portMin = 2379
-
-func freePort() int { return portMin + int(lastPort.Add(1)) }
 
 // cluster is the members of one scenario.
 type cluster struct {
-	members []*member
+	members launch.Cluster
 	direct  *http.Client
 	login   []string // environment variables for the login of a driver, if it needs one
 }
 
-type member struct {
-	command, folder string
-	cluster         string // the flag that names all members
-	port, peer      int
-	server          *launch.Server
-	frozen          bool
-	alone           bool // has started a cluster of its own
-}
-
-func startCluster(binary, folder string, count int, guarded bool) (*cluster, error) {
-	c := &cluster{direct: &http.Client{Transport: &http.Transport{MaxIdleConnsPerHost: 4}}}
-	var names []string
-	for i := range count {
-		m := &member{port: freePort(), peer: freePort(), folder: filepath.Join(folder, fmt.Sprintf("n%d", i))}
-		names = append(names, fmt.Sprintf("n%d=%s:%d", i, home, m.peer))
-		c.members = append(c.members, m)
+func startCluster(binary, folder string, s scenario) (*cluster, error) {
+	command := binary + " serve --data-dir {dir} --listen {ip}:{port} --insecure"
+	if s.Guarded {
+		command += " " + guardFlags
 	}
-	flags := ""
-	if guarded {
-		flags = guardFlags
+	c := &cluster{
+		members: launch.New(command, filepath.Join(folder, "data"), max(s.Members, 1)),
+		direct:  &http.Client{Timeout: 2 * launch.Timeout, Transport: &http.Transport{MaxIdleConnsPerHost: 4}},
 	}
-	for i, m := range c.members {
-		m.command = fmt.Sprintf("%s serve --name n%d --data-dir {dir} --listen %s:{port} --peer-listen %s:{peer} --insecure %s",
-			binary, i, home, home, flags)
-		m.cluster = " --cluster " + strings.Join(names, ",")
-		if err := m.start(); err != nil {
-			c.stop()
-			return nil, err
+	// A door keeps the address of a member that is killed.
+	if slices.ContainsFunc(s.Steps, func(s step) bool { return s.Member != "" }) {
+		for _, m := range c.members {
+			m.Port = launch.Reserve()
 		}
 	}
-	_, err := c.leader()
-	if err == nil && guarded {
+	err := c.members.Start()
+	if err == nil && s.Guarded {
 		c.login, err = c.guard(binary, folder)
 	}
 	if err != nil {
@@ -89,7 +60,7 @@ const (
 // guard turns on access control, and returns the environment variables with which a client can log
 // in.
 func (c *cluster) guard(binary, folder string) ([]string, error) {
-	authority, err := exec.Command(binary, "certs", "ca", "--data-dir", c.members[0].folder).Output()
+	authority, err := exec.Command(binary, "certs", "ca", "--data-dir", c.members[0].Dir).Output()
 	if err != nil {
 		return nil, fmt.Errorf("`tenure certs ca`: %w", err)
 	}
@@ -118,61 +89,37 @@ func (c *cluster) guard(binary, folder string) ([]string, error) {
 	return []string{"TENURE_CACERT=" + authorityFile, "TENURE_USER=app", "TENURE_PASSWORD_FILE=" + passwordFile}, nil
 }
 
-func (m *member) start() (err error) {
-	m.server, err = launch.Spawn(m.command+m.cluster, m.folder, m.port, m.peer)
-	return err
-}
-
-// alive reports whether the member's process exists. It may be frozen.
-func (m *member) alive() bool {
-	select {
-	case <-m.server.Done():
-		return false
-	default:
-		return true
-	}
-}
-
-func (m *member) address() string { return fmt.Sprintf("%s:%d", home, m.port) }
-
 func (c *cluster) stop() {
-	for _, m := range c.members {
-		if m.server != nil {
-			m.server.Kill()
-		}
-	}
+	c.members.Kill()
 	c.direct.CloseIdleConnections()
 }
 
+// canServe reports whether a member runs, and has not started a cluster of its own.
+func (c *cluster) canServe(m *launch.Member) bool {
+	return m.Alive() && !m.Frozen() && len(m.Cluster) == len(c.members)
+}
+
 // leader waits until a member leads and is followed by a majority.
-func (c *cluster) leader() (int, error) {
-	last := errors.New("no member has answered")
-	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
-		for i, m := range c.members {
-			if !m.alive() {
-				last = fmt.Errorf("member %d has ended; its last words:\n%s", i, m.server.Output())
-				continue
-			}
-			if m.frozen || m.alone {
-				continue
-			}
+func (c *cluster) leader() (leader int, err error) {
+	err = launch.Until(launch.Timeout, func() error {
+		leader = slices.IndexFunc(c.members, func(m *launch.Member) bool {
 			var status struct {
 				ID       string `json:"member_id"`
 				Leader   string `json:"leader"`
 				Majority bool   `json:"has_majority"`
 			}
-			answer, err := c.send(m, "GET", "/v1/status", nil, "", time.Second)
-			if err == nil {
-				err = json.Unmarshal(answer.body, &status)
+			if !c.canServe(m) {
+				return false
 			}
-			if err != nil {
-				last = err
-			} else if status.Majority && status.ID == status.Leader {
-				return i, nil
-			}
+			got, err := c.send(m, "GET", "/v1/status", nil, "")
+			return err == nil && json.Unmarshal(got.body, &status) == nil && status.Majority && status.ID == status.Leader
+		})
+		if leader < 0 {
+			return errors.New("no member leads")
 		}
-	}
-	return 0, fmt.Errorf("no member leads: %w", last)
+		return nil
+	})
+	return leader, err
 }
 
 // do kills, freezes, continues, starts or splits a member.
@@ -180,24 +127,22 @@ func (c *cluster) do(verb string, i int) error {
 	m := c.members[i]
 	switch verb {
 	case "kill":
-		m.server.Kill()
+		m.Kill()
 		return nil
 	case "start":
-		return m.start()
+		return m.Spawn()
 	case "split":
 		// This happens if a disk was replaced, and the member is started without `--join`.
-		m.server.Kill()
-		m.alone, m.cluster = true, ""
-		if err := os.RemoveAll(m.folder); err != nil {
+		m.Kill()
+		m.Command, m.Cluster = strings.Replace(m.Command, " --cluster {cluster}", "", 1), launch.Cluster{m}
+		if err := os.RemoveAll(m.Dir); err != nil {
 			return err
 		}
-		return m.start()
+		return m.Cluster.Start()
 	case "freeze":
-		m.frozen = true
-		return m.server.Signal(syscall.SIGSTOP)
+		return m.Freeze()
 	case "continue":
-		m.frozen = false
-		return m.server.Signal(syscall.SIGCONT)
+		return m.Resume()
 	}
 	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `split`, `freeze` or `continue`", verb)
 }
@@ -208,31 +153,29 @@ type answer struct {
 }
 
 // ask calls the HTTP API of any member that can answer, without the client under test.
-func (c *cluster) ask(method, path string, body []byte, id string) (answer, error) {
-	last := errors.New("every member is killed, frozen or alone")
-	for deadline := time.Now().Add(15 * time.Second); time.Now().Before(deadline); time.Sleep(20 * time.Millisecond) {
+func (c *cluster) ask(method, path string, body []byte, id string) (got answer, err error) {
+	err = launch.Until(launch.Timeout, func() error {
+		last := errors.New("every member is killed, frozen or alone")
 		for _, m := range c.members {
-			if !m.alive() || m.frozen || m.alone {
+			if !c.canServe(m) {
 				continue
 			}
-			got, err := c.send(m, method, path, body, id, time.Minute)
 			// The id makes it safe to retry while the members elect a leader.
-			if err == nil && got.status != http.StatusServiceUnavailable {
-				return got, nil
+			if got, last = c.send(m, method, path, body, id); last != nil {
+				continue
 			}
-			last = err
-			if err == nil {
-				last = fmt.Errorf("%s", got.body)
+			if got.status != http.StatusServiceUnavailable {
+				return nil
 			}
+			last = fmt.Errorf("%s", got.body)
 		}
-	}
-	return answer{}, last
+		return last
+	})
+	return got, err
 }
 
-func (c *cluster) send(m *member, method, path string, body []byte, id string, limit time.Duration) (answer, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), limit)
-	defer cancel()
-	request, err := http.NewRequestWithContext(ctx, method, "http://"+m.address()+path, bytes.NewReader(body))
+func (c *cluster) send(m *launch.Member, method, path string, body []byte, id string) (answer, error) {
+	request, err := http.NewRequest(method, m.URL()+path, bytes.NewReader(body))
 	if err != nil {
 		return answer{}, err
 	}

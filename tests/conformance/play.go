@@ -7,17 +7,22 @@ import (
 	"fmt"
 	"os"
 	"regexp"
+	"runtime"
 	"strconv"
 	"strings"
+	"sync"
 	"sync/atomic"
 	"syscall"
 	"time"
 
 	"github.com/google/uuid"
+
+	"tenure.dev/tests/launch"
 )
 
-// patience is the limit for a call without a limit of its own.
-const patience = 30 * time.Second
+// starting limits how many scenarios start their processes at once. That takes most of the CPU time
+// of a scenario, and must not delay the clients of those which are already running.
+var starting = make(chan struct{}, runtime.NumCPU())
 
 // reference is `$name.field.0`.
 var reference = regexp.MustCompile(`\$\w+(\.\w+)*`)
@@ -34,6 +39,8 @@ type stage struct {
 	doors   []*door
 	scheme  string // of the addresses that the client gets
 	driver  *driver
+	// The limit of every wait.
+	patience time.Duration
 	// The results of calls and when they ended, by name.
 	results map[string]any
 	ended   map[string]time.Time
@@ -49,14 +56,17 @@ type outcome struct {
 }
 
 // play runs a scenario with a client. The error names the failed step.
-func play(binary string, client client, s scenario) error {
+func play(binary string, client client, s scenario, patience time.Duration) error {
+	starting <- struct{}{}
+	started := sync.OnceFunc(func() { <-starting })
+	defer started()
 	folder, err := os.MkdirTemp("", "conformance")
 	if err != nil {
 		return err
 	}
 	defer os.RemoveAll(folder)
-	st := &stage{folder: folder, client: client, results: map[string]any{}, ended: map[string]time.Time{}, open: map[string][]<-chan outcome{}}
-	if st.cluster, err = startCluster(binary, folder, max(s.Members, 1), s.Guarded); err != nil {
+	st := &stage{folder: folder, client: client, patience: patience, results: map[string]any{}, ended: map[string]time.Time{}, open: map[string][]<-chan outcome{}}
+	if st.cluster, err = startCluster(binary, folder, s); err != nil {
 		return err
 	}
 	defer st.cluster.stop()
@@ -65,7 +75,7 @@ func play(binary string, client client, s scenario) error {
 	}
 	for i := range max(s.Doors, s.Members, 1) {
 		member := st.cluster.members[i%len(st.cluster.members)]
-		door, err := newDoor(fmt.Sprintf("%s:%d", home, freePort()), member.address())
+		door, err := newDoor(fmt.Sprint("127.0.0.1:", launch.Reserve()), member.Addr())
 		if err != nil {
 			return err
 		}
@@ -80,6 +90,7 @@ func play(binary string, client client, s scenario) error {
 	if err := st.drive("start"); err != nil {
 		return err
 	}
+	started()
 	for i := range s.Steps {
 		if err := st.do(&s.Steps[i]); err != nil {
 			if !errors.Is(err, errUnsupported) {
@@ -87,6 +98,7 @@ func play(binary string, client client, s scenario) error {
 				if words := st.driver.lastWords(); words != "" {
 					err = fmt.Errorf("%w\nthe driver's last words:\n%s", err, words)
 				}
+				err = fmt.Errorf("%w\n%s", err, st.cluster.members.Output())
 			}
 			return err
 		}
@@ -99,7 +111,7 @@ func (st *stage) do(s *step) error {
 	case s.Net != "":
 		for i, door := range st.doors {
 			// The door of a killed member stays closed.
-			if (s.Door == nil || *s.Door == i) && st.cluster.members[i%len(st.cluster.members)].alive() {
+			if (s.Door == nil || *s.Door == i) && st.cluster.members[i%len(st.cluster.members)].Alive() {
 				if err := door.set(s.Net); err != nil {
 					return err
 				}
@@ -181,8 +193,14 @@ func (st *stage) member(s *step) error {
 
 // talk makes calls or waits for their answers, and checks the results.
 func (st *stage) talk(s *step) error {
-	began := time.Now()
-	name := s.As
+	limit := st.patience
+	if s.LatencyMS != 0 {
+		limit = min(limit, launch.Limit(time.Duration(s.LatencyMS)*time.Millisecond))
+	}
+	if s.WithinMS != 0 {
+		limit = time.Duration(s.WithinMS) * time.Millisecond
+	}
+	deadline, name := time.Now().Add(limit), s.As
 	for {
 		waiting := st.open[s.Answer]
 		if s.Answer != "" {
@@ -202,13 +220,13 @@ func (st *stage) talk(s *step) error {
 		}
 		if s.Later != "" {
 			st.open[s.Later] = waiting
+			if s.Call != "" {
+				// The next step must not overtake the call on its way into the driver.
+				return st.driver.ready()
+			}
 			return nil
 		}
-		limit := patience
-		if s.WithinMS != 0 {
-			limit = time.Duration(s.WithinMS) * time.Millisecond
-		}
-		err := st.judge(s, name, waiting, time.After(limit))
+		err := st.judge(s, name, waiting, time.After(time.Until(deadline)))
 		if st.lacks.Load() {
 			return errUnsupported
 		}
@@ -218,11 +236,11 @@ func (st *stage) talk(s *step) error {
 		if st.driver.hasFailed() {
 			return errors.New("the driver has ended by itself")
 		}
-		if time.Since(began) > time.Duration(s.UntilMS)*time.Millisecond {
-			if s.UntilMS != 0 {
-				err = fmt.Errorf("after %d ms still: %w", s.UntilMS, err)
-			}
+		if !s.Until {
 			return err
+		}
+		if time.Until(deadline) < 100*time.Millisecond {
+			return fmt.Errorf("after %v still: %w", limit, err)
 		}
 		time.Sleep(20 * time.Millisecond)
 	}

@@ -60,10 +60,12 @@ type step struct {
 	Since string         `json:"since"` // wait_ms counts from the end of the step of this name
 
 	// The expected result. Without gives and fails, the call must succeed.
-	Gives    any `json:"gives"`
-	Fails    any `json:"fails"`
-	WithinMS int `json:"within_ms"`
-	UntilMS  int `json:"until_ms"` // repeat until the result is as expected, at most for this time
+	Gives any  `json:"gives"`
+	Fails any  `json:"fails"`
+	Until bool `json:"until"` // repeat until the result is as expected
+	// Limits for the step. The second one is enforced only with TENURE_TIME_LIMITS=1.
+	WithinMS  int `json:"within_ms"`
+	LatencyMS int `json:"latency_ms"`
 }
 
 func (s *step) String() string {
@@ -124,8 +126,8 @@ func (s *step) check() error {
 	if s.Gives != nil && s.Fails != nil {
 		return errors.New("a call gives or fails, not both")
 	}
-	if s.UntilMS != 0 && (s.Later != "" || s.Answer != "") {
-		return errors.New("until_ms repeats a call, which cannot also be answered later")
+	if s.Until && (s.Later != "" || s.Answer != "") {
+		return errors.New("until repeats a call, which cannot also be answered later")
 	}
 	return nil
 }

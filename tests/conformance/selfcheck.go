@@ -5,9 +5,13 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
+	"time"
+
+	"tenure.dev/tests/launch"
 )
 
 // bug is a typical mistake of clients, as a change of the Python client, which needs no compiler.
@@ -28,26 +32,28 @@ var bugs = []bug{
 }
 
 // selfcheck runs the scenario of each bug twice. It must fail with the bug, and pass without it.
-func selfcheck(o options, all []scenario) (bool, error) {
+func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed int, err error) {
 	at := slices.IndexFunc(o.clients, func(c client) bool { return c.Name == "Python" })
 	if at < 0 {
-		return false, errors.New("-selfcheck changes a copy of the Python client, which is not among the clients")
+		return 0, 0, errors.New("-selfcheck changes a copy of the Python client, which is not among the clients")
 	}
 	python := o.clients[at]
 	driver := filepath.Join(python.Folder, python.Command[len(python.Command)-1])
 	var (
-		mu             sync.Mutex
-		group          sync.WaitGroup
-		passed, failed int
+		mu    sync.Mutex
+		group sync.WaitGroup
 	)
 	for _, b := range bugs {
+		if !only.MatchString(b.scenario) {
+			continue
+		}
 		folder, err := os.MkdirTemp("", "conformance-bug")
 		if err != nil {
-			return false, err
+			return 0, 0, err
 		}
 		defer os.RemoveAll(folder)
 		if err := b.plant(filepath.Dir(driver), folder); err != nil {
-			return false, err
+			return 0, 0, err
 		}
 		spoiled := python
 		spoiled.Environment = []string{"PYTHONPATH=" + folder}
@@ -55,16 +61,17 @@ func selfcheck(o options, all []scenario) (bool, error) {
 		group.Go(func() {
 			var sound, broken error
 			var both sync.WaitGroup
-			both.Go(func() { sound = play(o.binary, python, s) })
-			both.Go(func() { broken = play(o.binary, spoiled, s) })
+			both.Go(func() { sound = play(o.binary, python, s, launch.Timeout) })
+			// A bug may show as a wait that never ends.
+			both.Go(func() { broken = play(o.binary, spoiled, s, 20*time.Second) })
 			both.Wait()
 			mu.Lock()
 			defer mu.Unlock()
 			switch {
 			case sound != nil:
-				fmt.Printf("FAIL  %s: %s fails without it, too: %v\n", b.what, b.scenario, sound)
+				fmt.Printf("FAIL %s\nrepeat: -selfcheck -only '^%s$'\n  it fails without the bug, too: %v\n", b.what, b.scenario, sound)
 			case broken == nil:
-				fmt.Printf("FAIL  %s: %s does not notice it\n", b.what, b.scenario)
+				fmt.Printf("FAIL %s\nrepeat: -selfcheck -only '^%s$'\n  the bug is not noticed\n", b.what, b.scenario)
 			default:
 				fmt.Printf("found %s: %s, %v\n", b.what, b.scenario, strings.Split(broken.Error(), "\n")[0])
 				passed++
@@ -74,8 +81,7 @@ func selfcheck(o options, all []scenario) (bool, error) {
 		})
 	}
 	group.Wait()
-	fmt.Printf("%d passed, %d failed\n", passed, failed)
-	return failed == 0, nil
+	return passed, failed, nil
 }
 
 // plant copies the package into a folder, and adds the bug.

@@ -101,18 +101,8 @@ func run(etcd, tools, only, keep string, isSample, minimal bool, jobs int) (int,
 			names = append(names, name)
 		}
 	}
-	// The tests have tight time limits, and may need more on a busy machine.
-	var again []string
 	var outcomes []outcome
 	for o := range all(ctx, s, names, keep, jobs) {
-		if jobs > 1 && slices.ContainsFunc(o.failed, func(name string) bool { return excuse(name) == "" }) {
-			fmt.Printf("%s has failed in parallel with others: it runs again alone later\n", o.name)
-			again = append(again, o.name)
-			continue
-		}
-		outcomes = append(outcomes, o)
-	}
-	for o := range all(ctx, s, again, keep, 1) {
 		outcomes = append(outcomes, o)
 	}
 	passed, failed, skipped := 0, 0, 0
@@ -122,7 +112,7 @@ func run(etcd, tools, only, keep string, isSample, minimal bool, jobs int) (int,
 		return 1, err
 	case len(unknown) > 0:
 		failed++
-		fmt.Printf("FAILED these flags of etcd are missing in the help: %s\n", strings.Join(unknown, ", "))
+		fmt.Printf("FAIL the help names every flag of etcd\nrepeat: -only '^$'\n  missing: %s\n", strings.Join(unknown, ", "))
 	default:
 		passed++
 	}
@@ -134,7 +124,7 @@ func run(etcd, tools, only, keep string, isSample, minimal bool, jobs int) (int,
 				continue
 			}
 			failed++
-			fmt.Printf("FAILED %s: %s\n", name, o.log)
+			fmt.Printf("FAIL %s\nrepeat: -only '^%s$'\n  log: %s\n", name, o.name, o.log)
 		}
 		for _, name := range o.passed {
 			if why := excuse(name); why != "" {
@@ -164,7 +154,12 @@ func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 	if etcd == "" || tools == "" {
 		return settings{}, errors.New("set -etcd to the program to test, and -tools to the folder with etcdctl and etcdutl")
 	}
-	s := settings{binary: filepath.Join(scratch, "common.test"), bins: filepath.Join(scratch, "bin"), minimal: minimal}
+	tools, err := filepath.Abs(tools)
+	if err != nil {
+		return settings{}, err
+	}
+	// The binary stays with the tools, so that the next run need not link it again.
+	s := settings{binary: filepath.Join(tools, "common.test"), bins: filepath.Join(scratch, "bin"), minimal: minimal}
 	build := exec.Command("go", "test", "-c", "-tags", "e2e", "-o", s.binary, pkg)
 	build.Stderr = os.Stderr
 	if err := build.Run(); err != nil {
@@ -265,8 +260,9 @@ func one(ctx context.Context, s settings, name, log string) outcome {
 	o := outcome{name: name, log: log}
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Minute)
 	defer cancel()
-	// The test is the first process of its namespace, so all members end with it.
-	cmd := exec.CommandContext(ctx, "sh", "-c", `ip link set lo up && exec "$@"`, "sh", s.binary, "-bin-dir", s.bins, "-test.v",
+	// The test is the first process of its namespace, so all members end with it. Its time
+	// limits are tight, and we cannot change them, so it gets the processors before other programs.
+	cmd := exec.CommandContext(ctx, "sh", "-c", `ip link set lo up && exec nice -n -15 "$@"`, "sh", s.binary, "-bin-dir", s.bins, "-test.v",
 		"-test.timeout", "19m", "-test.run", "^"+name+"$")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWPID, Pdeathsig: syscall.SIGKILL}
 	cmd.Dir = s.folder

@@ -3,7 +3,7 @@
 //
 //	beside [-tls] [-users] [-members 3] [-lag 30ms] [-port 2379] COMMAND ARGUMENT...
 //
-// SUBJECT_CMD starts a member (see package members). The suite gets the variables of etcdctl:
+// SUBJECT_CMD starts a member (see package launch). The suite gets the variables of etcdctl:
 // ETCDCTL_ENDPOINTS, with -tls also ETCDCTL_CACERT, ETCDCTL_CERT and ETCDCTL_KEY, and with -users
 // also ETCDCTL_USER and ETCDCTL_PASSWORD, for root.
 package main
@@ -66,6 +66,7 @@ func run(options members.Options, limit time.Duration, command []string) (int, e
 		return 2, fmt.Errorf("%s did not end in time: %w", command[0], ctx.Err())
 	}
 	if ended := new(exec.ExitError); errors.As(err, &ended) {
+		fmt.Print(cluster.Output())
 		return max(ended.ExitCode(), 1), nil
 	}
 	return 0, err

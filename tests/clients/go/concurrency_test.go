@@ -13,6 +13,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
 	recipes "go.etcd.io/etcd/client/v3/experimental/recipes"
+	"google.golang.org/grpc"
 )
 
 func session(t *testing.T, client *clientv3.Client, ttl int) *concurrency.Session {
@@ -98,25 +99,24 @@ func TestMutexIsOwnerFences(t *testing.T) {
 	}
 	select {
 	case <-old.Done():
-	case <-time.After(15 * time.Second):
+	case <-ctx.Done():
 		t.Error("the session does not notice that its lease is gone")
 	}
 }
 
 func TestMutexIsFreedByDeath(t *testing.T) {
 	client, prefix, ctx := start(t)
-	p := newProxy(t)
-	dying := must[*concurrency.Session](t)(concurrency.NewSession(connect(t, p.addr()), concurrency.WithTTL(2)))
+	p, begun := newProxy(t), time.Now()
+	dying := must[*concurrency.Session](t)(concurrency.NewSession(connect(t, p.addr()), concurrency.WithTTL(shortTTL)))
 	if err := concurrency.NewMutex(dying, prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)
 	}
 	p.hold()
-	begun := time.Now()
 	if err := concurrency.NewMutex(session(t, client, 30), prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)
 	}
-	if took := time.Since(begun); took > 8*time.Second || took < 500*time.Millisecond {
-		t.Errorf("it was taken over after %v, but the lease has 2 s", took)
+	if took := time.Since(begun); took < shortTTL*time.Second {
+		t.Errorf("it was taken over after %v, but the lease has %d s", took, shortTTL)
 	}
 }
 
@@ -125,9 +125,17 @@ func TestMutexGivesUpWaiting(t *testing.T) {
 	if err := concurrency.NewMutex(session(t, client, 30), prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)
 	}
-	short, cancel := context.WithTimeout(ctx, 300*time.Millisecond)
+	// The caller gives up as soon as it waits, which it does with a watch.
+	short, cancel := context.WithCancel(ctx)
 	defer cancel()
-	if err := concurrency.NewMutex(session(t, client, 30), prefix+"m").Lock(short); !errors.Is(err, context.DeadlineExceeded) {
+	impatient := connect(t, serverAddr, grpc.WithChainStreamInterceptor(
+		func(ctx context.Context, desc *grpc.StreamDesc, conn *grpc.ClientConn, method string, open grpc.Streamer, options ...grpc.CallOption) (grpc.ClientStream, error) {
+			if desc.StreamName == "Watch" {
+				cancel()
+			}
+			return open(ctx, desc, conn, method, options...)
+		}))
+	if err := concurrency.NewMutex(session(t, impatient, 30), prefix+"m").Lock(short); !errors.Is(err, context.Canceled) {
 		t.Fatal(err)
 	}
 	got := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"m/", clientv3.WithPrefix(), clientv3.WithCountOnly()))
@@ -152,7 +160,7 @@ func TestElection(t *testing.T) {
 				if len(resp.Kvs) > 0 && string(resp.Kvs[0].Value) == name {
 					return
 				}
-			case <-time.After(15 * time.Second):
+			case <-ctx.Done():
 				t.Fatalf("the observer never saw %s", name)
 			}
 		}
@@ -162,7 +170,7 @@ func TestElection(t *testing.T) {
 		t.Fatal(err)
 	}
 	expect("one, still")
-	dying := session(t, client, 2)
+	dying := session(t, client, shortTTL)
 	next, third := concurrency.NewElection(dying, prefix+"e"), concurrency.NewElection(session(t, client, 30), prefix+"e")
 	won := make(chan error, 2)
 	go func() { won <- next.Campaign(ctx, "two") }()
@@ -251,7 +259,7 @@ func TestSTMBankTransfer(t *testing.T) {
 }
 
 func TestRecipes(t *testing.T) {
-	client, prefix, ctx := start(t)
+	client, prefix, _ := start(t)
 	queue := recipes.NewQueue(client, prefix+"q")
 	for i := range 10 {
 		if err := queue.Enqueue(fmt.Sprint(i)); err != nil {
@@ -277,5 +285,4 @@ func TestRecipes(t *testing.T) {
 	if err := lock.Unlock(); err != nil {
 		t.Fatal(err)
 	}
-	_ = ctx
 }

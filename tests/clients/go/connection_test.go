@@ -3,12 +3,10 @@ package clients
 import (
 	"context"
 	"errors"
-	"fmt"
 	"io"
 	"net"
 	"os"
 	"slices"
-	"strings"
 	"testing"
 	"time"
 
@@ -22,7 +20,7 @@ import (
 	"google.golang.org/grpc/reflection/grpc_reflection_v1"
 	"google.golang.org/grpc/status"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 func TestHealthServing(t *testing.T) {
@@ -66,7 +64,7 @@ func TestReflectionLists(t *testing.T) {
 func TestKeepAlivePingsAreAllowed(t *testing.T) {
 	_, prefix, ctx := start(t)
 	conn := connect(t, serverAddr,
-		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: 5 * time.Second, PermitWithoutStream: true})).ActiveConnection()
+		grpc.WithKeepaliveParams(keepalive.ClientParameters{Time: 10 * time.Second, Timeout: launch.Timeout, PermitWithoutStream: true})).ActiveConnection()
 	watch := must[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(ctx))
 	request := &pb.WatchRequest{RequestUnion: &pb.WatchRequest_CreateRequest{CreateRequest: &pb.WatchCreateRequest{Key: []byte(prefix)}}}
 	if err := watch.Send(request); err != nil {
@@ -81,7 +79,7 @@ func TestKeepAlivePingsAreAllowed(t *testing.T) {
 	select {
 	case err := <-ended:
 		t.Fatalf("the quiet stream ended: %v", err)
-	case <-time.After(34 * time.Second): // three pings
+	case <-time.After(34 * time.Second): // three pings; the library allows no shorter interval
 	}
 }
 
@@ -100,10 +98,8 @@ func TestSilentAndNonsenseConnections(t *testing.T) {
 			_, _ = conn.Write([]byte("POST /v3/kv/put HTTP/1.1\r\nHost: x\r\nContent-Length: 100\r\n\r\n{")) // half a body
 		}
 	}
-	short, cancel := context.WithTimeout(ctx, 5*time.Second)
-	defer cancel()
-	put(t, short, client, prefix+"k", "v")
-	if value(t, short, client, prefix+"k") != "v" {
+	put(t, ctx, client, prefix+"k", "v")
+	if value(t, ctx, client, prefix+"k") != "v" {
 		t.Fatal("not served")
 	}
 }
@@ -141,14 +137,18 @@ func TestRequireLeader(t *testing.T) {
 // TestLostMajority: a member that has lost the majority ends the watches that require a leader, and
 // keeps the others.
 func TestLostMajority(t *testing.T) {
-	if os.Getenv("SUBJECT_CMD") == "" || os.Getenv("ETCDCTL_ENDPOINTS") != "" {
-		t.Skip("set SUBJECT_CMD to a command that starts members, and unset ETCDCTL_ENDPOINTS")
+	if os.Getenv("SUBJECT_CMD") == "" {
+		t.Skip("set SUBJECT_CMD to a command that starts members")
 	}
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 3*launch.Timeout)
 	defer cancel()
-	members := startThree(t)
-	client := connectBy(t, members[0].Addr, clientv3.Config{})
+	members := launch.New(os.Getenv("SUBJECT_CMD"), t.TempDir(), 3)
+	if err := members.Start(); err != nil {
+		t.Fatal(err)
+	}
+	defer members.Kill()
+	client := connectBy(t, members[0].Addr(), clientv3.Config{})
 	patient := client.Watch(ctx, "k")
 	// Watches with other metadata have their own stream.
 	required := client.Watch(clientv3.WithRequireLeader(ctx), "k", clientv3.WithCreatedNotify())
@@ -169,34 +169,4 @@ func TestLostMajority(t *testing.T) {
 		t.Fatalf("a watch that does not require a leader got %+v", response)
 	default:
 	}
-}
-
-// startThree starts a cluster of the subject: tenure, or an etcd binary.
-func startThree(t *testing.T) []*launch.Server {
-	t.Helper()
-	template := os.Getenv("SUBJECT_CMD") + " --peer-listen 127.0.0.1:{peer} --name NAME --cluster LIST"
-	scheme := ""
-	if !strings.Contains(os.Getenv("SUBJECT_CMD"), " ") {
-		template = strings.ReplaceAll(launch.EtcdCommand(os.Getenv("SUBJECT_CMD")), "default=http://127.0.0.1:{peer}", "LIST") + " --name NAME"
-		scheme = "http://"
-	}
-	var ports, peers [3]int
-	var list []string
-	for i := range ports {
-		ports[i], peers[i] = must[int](t)(launch.FreePort()), must[int](t)(launch.FreePort())
-		list = append(list, fmt.Sprintf("n%d=%s127.0.0.1:%d", i, scheme, peers[i]))
-	}
-	var members []*launch.Server
-	for i := range ports {
-		command := strings.NewReplacer("LIST", strings.Join(list, ","), "NAME", fmt.Sprintf("n%d", i)).Replace(template)
-		member := must[*launch.Server](t)(launch.Spawn(command, t.TempDir(), ports[i], peers[i]))
-		t.Cleanup(member.Kill)
-		members = append(members, member)
-	}
-	for _, member := range members {
-		if err := member.WaitReady(30 * time.Second); err != nil {
-			t.Fatal(err)
-		}
-	}
-	return members
 }

@@ -7,21 +7,21 @@ import (
 
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
+
+	"tenure.dev/tests/launch"
 )
 
 func TestLeaseExpiryDeletesKeys(t *testing.T) {
 	client, prefix, ctx := start(t)
-	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 2))
-	first := put(t, ctx, client, prefix+"a", "v", clientv3.WithLease(lease.ID))
 	granted := time.Now()
+	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, shortTTL))
+	first := put(t, ctx, client, prefix+"a", "v", clientv3.WithLease(lease.ID))
 	put(t, ctx, client, prefix+"b", "v", clientv3.WithLease(lease.ID))
 	watch := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithFilterPut(), clientv3.WithRev(first))
 	collect(t, ctx, watch, 2)
-	took := time.Since(granted)
-	if took < 1800*time.Millisecond {
-		t.Errorf("deleted after %v, before the 2 s were over", took)
-	}
-	if took > 6*time.Second {
+	if took := time.Since(granted); took < shortTTL*time.Second {
+		t.Errorf("deleted after %v, before its TTL was over", took)
+	} else if took > launch.Limit((shortTTL+4)*time.Second) {
 		t.Errorf("deleted only after %v", took)
 	}
 	state := must[*clientv3.LeaseTimeToLiveResponse](t)(client.TimeToLive(ctx, lease.ID))
@@ -32,17 +32,17 @@ func TestLeaseExpiryDeletesKeys(t *testing.T) {
 
 func TestLeaseKeepAliveHoldsKeys(t *testing.T) {
 	client, prefix, ctx := start(t)
-	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 2))
+	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 9))
 	put(t, ctx, client, prefix+"k", "v", clientv3.WithLease(lease.ID))
 	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(client.KeepAlive(ctx, lease.ID))
-	for deadline := time.Now().Add(6 * time.Second); time.Now().Before(deadline); {
+	for expired := canary(t, ctx, client, 9); expired != nil; {
 		select {
 		case resp, open := <-alive:
-			if !open || resp.TTL != 2 {
+			if !open || resp.TTL != 9 {
 				t.Fatalf("keep-alive returned %v, open %v", resp, open)
 			}
-		case <-time.After(2 * time.Second):
-			t.Fatal("no keep-alive answer for 2 s")
+		case <-expired:
+			expired = nil
 		}
 	}
 	if value(t, ctx, client, prefix+"k") != "v" {
@@ -61,12 +61,12 @@ func TestLeaseKeepAliveHoldsKeys(t *testing.T) {
 
 func TestLeaseTimeToLiveWithKeys(t *testing.T) {
 	client, prefix, ctx := start(t)
-	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 100))
+	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 3600))
 	put(t, ctx, client, prefix+"a", "", clientv3.WithLease(lease.ID))
 	put(t, ctx, client, prefix+"b", "", clientv3.WithLease(lease.ID))
 	put(t, ctx, client, prefix+"a", "") // detaches
 	state := must[*clientv3.LeaseTimeToLiveResponse](t)(client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys()))
-	if state.GrantedTTL != 100 || state.TTL < 90 || len(state.Keys) != 1 || string(state.Keys[0]) != prefix+"b" {
+	if state.GrantedTTL != 3600 || state.TTL < 3400 || len(state.Keys) != 1 || string(state.Keys[0]) != prefix+"b" {
 		t.Fatalf("%+v", state)
 	}
 	found := false
@@ -82,16 +82,19 @@ func TestLeaseSurvivesReconnect(t *testing.T) {
 	client, prefix, ctx := start(t)
 	p := newProxy(t)
 	holder := connect(t, p.addr())
-	lease := must[*clientv3.LeaseGrantResponse](t)(holder.Grant(ctx, 3))
+	lease := must[*clientv3.LeaseGrantResponse](t)(holder.Grant(ctx, 9))
 	put(t, ctx, holder, prefix+"k", "v", clientv3.WithLease(lease.ID))
 	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(holder.KeepAlive(ctx, lease.ID))
-	go func() {
-		for range alive {
+	for expired := canary(t, ctx, client, 9); expired != nil; {
+		select {
+		case _, open := <-alive:
+			if !open {
+				t.Fatal("the client has given up the lease")
+			}
+			p.cut()
+		case <-expired:
+			expired = nil
 		}
-	}()
-	for range 5 {
-		time.Sleep(time.Second)
-		p.cut()
 	}
 	if value(t, ctx, client, prefix+"k") != "v" {
 		t.Fatal("the lease has expired although its holder reconnected each time")
@@ -103,15 +106,15 @@ func TestLeaseOfHalfOpenConnectionExpires(t *testing.T) {
 	client, prefix, ctx := start(t)
 	p := newProxy(t)
 	holder := connect(t, p.addr())
-	lease := must[*clientv3.LeaseGrantResponse](t)(holder.Grant(ctx, 2))
+	lease := must[*clientv3.LeaseGrantResponse](t)(holder.Grant(ctx, shortTTL))
 	put(t, ctx, holder, prefix+"k", "v", clientv3.WithLease(lease.ID))
 	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(holder.KeepAlive(ctx, lease.ID))
 	<-alive
 	p.hold()
 	held := time.Now()
 	for value(t, ctx, client, prefix+"k") == "v" {
-		if time.Since(held) > 8*time.Second {
-			t.Fatal("still alive 8 s after its holder became silent")
+		if time.Since(held) > launch.Limit((shortTTL+6)*time.Second) {
+			t.Fatalf("still alive %v after its holder became silent", time.Since(held))
 		}
 		time.Sleep(50 * time.Millisecond)
 	}

@@ -7,7 +7,6 @@ import (
 	"net/http"
 	"strings"
 	"testing"
-	"time"
 
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.etcd.io/etcd/client/v3/concurrency"
@@ -17,7 +16,7 @@ import (
 
 func lease(t *testing.T, client *clientv3.Client, ctx context.Context) int64 {
 	t.Helper()
-	return int64(must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 30)).ID)
+	return int64(must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 3600)).ID)
 }
 
 // The lock service and the recipe of the client library use the same lock.
@@ -39,18 +38,20 @@ func TestLockService(t *testing.T) {
 
 	// A caller that gives up leaves no key behind. With users, the real etcd forgets who the caller
 	// was, and may be unable to delete the key.
-	short, cancel := context.WithTimeout(ctx, 200*time.Millisecond)
-	defer cancel()
-	waiter := lease(t, client, ctx)
-	if _, err := locks.Lock(short, &v3lockpb.LockRequest{Name: name, Lease: waiter}); err == nil {
+	short, cancel := context.WithCancel(ctx)
+	waiter, gaveUp := lease(t, client, ctx), make(chan error)
+	go func() {
+		_, err := locks.Lock(short, &v3lockpb.LockRequest{Name: name, Lease: waiter})
+		gaveUp <- err
+	}()
+	waitCount(t, ctx, client, prefix+"m/", 2)
+	if cancel(); <-gaveUp == nil {
 		t.Fatal("two callers have the lock")
 	}
 	if realEtcd && access.Username != "" {
 		must[*clientv3.LeaseRevokeResponse](t)(client.Revoke(ctx, clientv3.LeaseID(waiter)))
 	}
-	for keys := int64(0); keys != 1; time.Sleep(10 * time.Millisecond) {
-		keys = must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"m/", clientv3.WithPrefix(), clientv3.WithCountOnly())).Count
-	}
+	waitCount(t, ctx, client, prefix+"m/", 1)
 
 	next := make(chan error, 1)
 	second := lease(t, client, ctx)
@@ -97,9 +98,7 @@ func TestElectionService(t *testing.T) {
 		}
 		next <- second
 	}()
-	for keys := int64(0); keys != 2; time.Sleep(10 * time.Millisecond) {
-		keys = must[*clientv3.GetResponse](t)(client.Get(ctx, prefix+"e/", clientv3.WithPrefix(), clientv3.WithCountOnly())).Count
-	}
+	waitCount(t, ctx, client, prefix+"e/", 2)
 	must[*v3electionpb.ResignResponse](t)(elections.Resign(ctx, &v3electionpb.ResignRequest{Leader: first.Leader}))
 	second := <-next
 	expect("b")

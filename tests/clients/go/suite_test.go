@@ -8,6 +8,7 @@ package clients
 
 import (
 	"context"
+	"flag"
 	"fmt"
 	"io"
 	"net"
@@ -16,14 +17,13 @@ import (
 	"strings"
 	"sync"
 	"testing"
-	"time"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"google.golang.org/grpc"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 var (
@@ -36,6 +36,8 @@ var (
 func TestMain(m *testing.M) { os.Exit(runSuite(m)) }
 
 func runSuite(m *testing.M) int {
+	// Most tests wait for something. The command line can still override this.
+	_ = flag.Set("test.parallel", "16")
 	first, _, _ := strings.Cut(os.Getenv("ETCDCTL_ENDPOINTS"), ",")
 	if _, addr, found := strings.Cut(first, "://"); found {
 		first = addr
@@ -56,22 +58,19 @@ func runSuite(m *testing.M) int {
 			fmt.Fprintln(os.Stderr, "set ETCDCTL_ENDPOINTS or SUBJECT_CMD (the command that starts a server)")
 			return 2
 		}
-		if !strings.Contains(command, " ") {
-			command = launch.EtcdCommand(command)
-		}
 		dir, err := os.MkdirTemp("", "clients")
 		if err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			return 2
 		}
 		defer os.RemoveAll(dir)
-		server, err := launch.Start(command, dir+"/data", 30*time.Second)
+		server, err := launch.Start(command, dir+"/data")
 		if err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			return 2
 		}
 		defer server.Kill()
-		serverAddr = server.Addr
+		serverAddr = server.Addr()
 	}
 	realEtcd = isRealEtcd()
 	return m.Run()
@@ -101,7 +100,7 @@ func connect(t *testing.T, addr string, options ...grpc.DialOption) *clientv3.Cl
 
 func connectBy(t *testing.T, addr string, config clientv3.Config) *clientv3.Client {
 	t.Helper()
-	config.Endpoints, config.DialTimeout, config.Logger = []string{addr}, 10*time.Second, zap.NewNop()
+	config.Endpoints, config.DialTimeout, config.Logger = []string{addr}, launch.Timeout, zap.NewNop()
 	client, err := clientv3.New(config)
 	if err != nil {
 		t.Fatal(err)
@@ -114,9 +113,25 @@ func connectBy(t *testing.T, addr string, config clientv3.Config) *clientv3.Clie
 func start(t *testing.T) (*clientv3.Client, string, context.Context) {
 	t.Helper()
 	t.Parallel()
-	ctx, cancel := context.WithTimeout(context.Background(), 60*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), 3*launch.Timeout)
 	t.Cleanup(cancel)
 	return connect(t, serverAddr), "test/" + t.Name() + "/", ctx
+}
+
+// shortTTL, in seconds, is for a lease that must first survive on a busy machine, and then expire.
+const shortTTL = 6
+
+// canary returns a channel that is closed when a lease of this TTL has expired without a renewal.
+func canary(t *testing.T, ctx context.Context, client *clientv3.Client, ttl int64) <-chan struct{} {
+	t.Helper()
+	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, ttl))
+	key, expired := "canary/"+t.Name(), make(chan struct{})
+	watch := client.Watch(ctx, key, clientv3.WithRev(put(t, ctx, client, key, "", clientv3.WithLease(lease.ID))+1))
+	go func() {
+		<-watch
+		close(expired)
+	}()
+	return expired
 }
 
 func must[T any](t *testing.T) func(value T, err error) T {

@@ -12,6 +12,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"google.golang.org/grpc"
+
+	"tenure.dev/tests/launch"
 )
 
 // watchReady returns a channel that is closed when the earlier watchers on the default stream of
@@ -188,7 +190,7 @@ func TestWatchCancelEndsChannel(t *testing.T) {
 	cancel()
 	select {
 	case <-drained(watch):
-	case <-time.After(10 * time.Second):
+	case <-ctx.Done():
 		t.Fatal("a cancelled watch stays open")
 	}
 }
@@ -228,7 +230,7 @@ func TestSlowWatcherDelaysNobody(t *testing.T) {
 		}
 		worst = max(worst, time.Since(begun))
 	}
-	if worst > 3*time.Second {
+	if worst > launch.Limit(3*time.Second) {
 		t.Errorf("a write and its event took %v while a watcher was not reading", worst)
 	}
 	// The slow watcher continues, and gets everything in order.

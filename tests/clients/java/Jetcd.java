@@ -38,8 +38,8 @@ import java.util.function.Consumer;
  * All calls of the unmodified Java client jetcd. The variables of etcdctl contain the address of the
  * server and the login.
  *
- * <p>Run it from its source: {@code java -cp 'FOLDER/*' Jetcd.java}. It has no test runner, because
- * one would take longer to start than the tests take.
+ * <p>Run it from its source: {@code java -cp 'FOLDER/*' Jetcd.java [TEST...]}. It has no test runner,
+ * because one would take longer to start than the tests take.
  */
 public class Jetcd {
     static final Map<String, String> ENV = System.getenv();
@@ -65,6 +65,9 @@ public class Jetcd {
         tests.put("members", Jetcd::members);
         tests.put("maintenance", Jetcd::maintenance);
         tests.put("users and roles", Jetcd::users);
+        if (args.length > 0) {
+            tests.keySet().retainAll(List.of(args));
+        }
         int failed = 0;
         for (Map.Entry<String, Body> test : tests.entrySet()) {
             try {
@@ -72,13 +75,13 @@ public class Jetcd {
                 System.out.println("ok   " + test.getKey());
             } catch (Throwable e) {
                 failed++;
-                System.out.println("FAIL " + test.getKey());
+                System.out.println("FAIL " + test.getKey() + "\nrepeat: '" + test.getKey() + "'");
                 e.printStackTrace(System.out);
             }
         }
         System.out.println((tests.size() - failed) + " passed, " + failed + " failed");
         // The threads of the client would keep the process running for some seconds.
-        Runtime.getRuntime().halt(failed == 0 ? 0 : 1);
+        Runtime.getRuntime().halt(failed == 0 && !tests.isEmpty() ? 0 : 1);
     }
 
     static void putGetDelete(String prefix) throws Exception {
@@ -197,11 +200,11 @@ public class Jetcd {
     }
 
     static void locks(String prefix) throws Exception {
-        long first = ok(etcd.getLeaseClient().grant(60)).getID();
-        long second = ok(etcd.getLeaseClient().grant(60)).getID();
+        long first = ok(etcd.getLeaseClient().grant(3600)).getID();
+        long second = ok(etcd.getLeaseClient().grant(3600)).getID();
         var held = ok(etcd.getLockClient().lock(bytes(prefix), first));
         var waiting = etcd.getLockClient().lock(bytes(prefix), second);
-        Thread.sleep(300);
+        awaitKeys(prefix, 2);
         check(!waiting.isDone(), "two have the lock");
         ok(etcd.getLockClient().unlock(held.getKey()));
         ok(etcd.getLockClient().unlock(ok(waiting).getKey()));
@@ -211,8 +214,8 @@ public class Jetcd {
     static void elections(String prefix) throws Exception {
         Election elections = etcd.getElectionClient();
         ByteSequence office = bytes(prefix);
-        long first = ok(etcd.getLeaseClient().grant(60)).getID();
-        long second = ok(etcd.getLeaseClient().grant(60)).getID();
+        long first = ok(etcd.getLeaseClient().grant(3600)).getID();
+        long second = ok(etcd.getLeaseClient().grant(3600)).getID();
         BlockingQueue<String> seen = new LinkedBlockingQueue<>();
         elections.observe(office, new Election.Listener() {
             @Override
@@ -232,7 +235,7 @@ public class Jetcd {
         equal("a2", text(ok(elections.leader(office)).getKv().getValue()));
         equal("a2", next(seen));
         var waiting = elections.campaign(office, second, bytes("b"));
-        Thread.sleep(300);
+        awaitKeys(prefix, 2);
         check(!waiting.isDone(), "two lead");
         ok(elections.resign(leader));
         var other = ok(waiting).getLeader();
@@ -359,6 +362,13 @@ public class Jetcd {
         }
     }
 
+    /** Waits until a waiter has added its key to the queue. */
+    static void awaitKeys(String prefix, int count) throws Exception {
+        for (long end = System.nanoTime() + TimeUnit.MINUTES.toNanos(1); names(prefix, options -> options.isPrefix(true)).size() != count; Thread.sleep(10)) {
+            check(System.nanoTime() < end, "the queue does not have " + count + " keys");
+        }
+    }
+
     static List<String> names(String prefix, Consumer<GetOption.Builder> options) throws Exception {
         GetOption.Builder builder = GetOption.builder();
         options.accept(builder);
@@ -383,11 +393,11 @@ public class Jetcd {
     }
 
     static <T> T ok(CompletableFuture<T> answer) throws Exception {
-        return answer.get(30, TimeUnit.SECONDS);
+        return answer.get(60, TimeUnit.SECONDS);
     }
 
     static <T> T next(BlockingQueue<T> queue) throws InterruptedException {
-        T item = queue.poll(30, TimeUnit.SECONDS);
+        T item = queue.poll(60, TimeUnit.SECONDS);
         check(item != null, "nothing came");
         return item;
     }

@@ -38,7 +38,7 @@ import (
 	"time"
 
 	"tenure.dev/tests/clients/members"
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 const (
@@ -63,7 +63,7 @@ type server struct {
 }
 
 func main() {
-	var options members.Options
+	options := members.Options{Kills: true}
 	flag.BoolVar(&options.TLS, "tls", false, "use TLS with client certificates")
 	flag.BoolVar(&options.Users, "users", false, "turn access control on; needs -tls")
 	keep := flag.Bool("keep", false, "keep the folder with logs")
@@ -71,7 +71,8 @@ func main() {
 	passed, err := run(options, *keep)
 	failed := 0
 	if err != nil {
-		fmt.Println("FAIL", err)
+		// Each step needs the ones before it, so only the whole run can be repeated.
+		fmt.Printf("FAIL Kubernetes\nrepeat: -keep\n  %v\n", err)
 		failed = 1
 	}
 	fmt.Printf("%d passed, %d failed\n", passed, failed)
@@ -166,10 +167,7 @@ func (s *suite) add() error {
 	if program == "" {
 		return errors.New("set KUBE_APISERVER to the path of the program")
 	}
-	port, err := launch.FreePort()
-	if err != nil {
-		return err
-	}
+	port := launch.Reserve()
 	name := filepath.Join(s.folder, "api"+strconv.Itoa(len(s.servers)))
 	log, err := os.Create(name + ".log")
 	if err != nil {
@@ -243,7 +241,7 @@ func (s *server) call(ctx context.Context, method, path string, body, into any) 
 
 // must makes a call that has to succeed within the time limit.
 func (s *server) must(method, path string, body, into any) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), patience)
 	defer cancel()
 	code, err := s.call(ctx, method, path, body, into)
 	if err == nil && code/100 != 2 {
@@ -320,7 +318,7 @@ func (w *watcher) follow(ctx context.Context, s *server, version string) {
 // saw waits until each of these objects was added. It returns an error if one was added twice.
 func (w *watcher) saw(names []string) error {
 	missing := ""
-	for deadline := time.Now().Add(30 * time.Second); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
+	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
 		missing = ""
 		w.mu.Lock()
 		for _, name := range names {

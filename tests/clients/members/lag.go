@@ -7,10 +7,10 @@ import (
 	"time"
 )
 
-// lagging listens on port, passes each connection on to target, and delays its data by up to lag.
+// lagging passes each connection on to the port target, and delays its data by up to lag.
 // Without that, a member is rarely behind the others, and a fault that needs it shows only now and then.
-func lagging(port, target int, lag time.Duration) (net.Listener, error) {
-	listener, err := net.Listen("tcp", fmt.Sprintf("127.0.0.1:%d", port))
+func lagging(target int, lag time.Duration) (net.Listener, error) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		return nil, err
 	}

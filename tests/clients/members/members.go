@@ -1,11 +1,10 @@
 // Package members starts one or more members for a test suite, optionally with TLS and users.
 //
-// Each member has free loopback ports, its own folder and, with TLS, a certificate from an
-// authority that is created for this run. Killed members can be restarted. Another process may take
-// a free port before the member uses it. Then Start fails.
+// With TLS, the certificates come from an authority that is created for this run.
 package members
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"crypto/x509/pkix"
@@ -13,9 +12,7 @@ import (
 	"fmt"
 	"net"
 	"net/http"
-	"os"
 	"path/filepath"
-	"strconv"
 	"strings"
 	"time"
 
@@ -23,7 +20,7 @@ import (
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 // User may do everything when access control is on.
@@ -32,13 +29,9 @@ const (
 	Password = "first secret"
 )
 
-// patience is how long members may take to start, and a majority to serve again.
-const patience = 60 * time.Second
-
 // Options describe the members to start.
 type Options struct {
-	// Command starts a member. {name} {dir} {port} {peer} {cluster} are replaced. The path of a
-	// binary alone means the real etcd.
+	// Command starts a member, as described in package launch.
 	Command string
 	Count   int
 	Folder  string
@@ -47,35 +40,19 @@ type Options struct {
 	TLS, Users bool
 	// Port is the client port of the first member; 0 means any free port.
 	Port int
+	// Kills: the suite kills and restarts members, which must then keep their addresses.
+	Kills bool
 	// Lag is the longest delay of a message between members.
 	Lag time.Duration
 }
 
 // Cluster contains the members that were started.
 type Cluster struct {
-	members []*member
+	members launch.Cluster
+	relays  []net.Listener
 	users   bool
 	files   *files // nil without TLS
 	tls     *tls.Config
-}
-
-type member struct {
-	command, dir string
-	port, peer   int
-	server       *launch.Server
-	relay        net.Listener // nil without lag
-}
-
-// etcd returns the command that starts the real etcd.
-func etcd(binary string, tls bool) string {
-	scheme := "http"
-	if tls {
-		scheme = "https"
-	}
-	return strings.NewReplacer("SCHEME", scheme, "BINARY", binary).Replace("BINARY --name {name} --data-dir {dir}" +
-		" --listen-client-urls SCHEME://127.0.0.1:{port} --advertise-client-urls SCHEME://127.0.0.1:{port}" +
-		" --listen-peer-urls http://127.0.0.1:{peer} --initial-advertise-peer-urls http://127.0.0.1:{advertised}" +
-		" --initial-cluster {cluster_urls} --log-level error")
 }
 
 // Start starts the members, waits until they serve, and turns access control on if necessary.
@@ -83,14 +60,15 @@ func Start(o Options) (*Cluster, error) {
 	if o.Command == "" {
 		return nil, errors.New("set SUBJECT_CMD to a command that starts a member")
 	}
-	c := &Cluster{users: o.Users}
-	command := o.Command
-	if !strings.Contains(command, " ") {
-		command = etcd(command, o.TLS)
-		if o.Count > 1 {
-			// etcd refuses changes of its members before they have been connected for this long.
-			defer func() { time.Sleep(6 * time.Second) }()
-		}
+	c := &Cluster{users: o.Users, members: launch.New(o.Command, filepath.Join(o.Folder, "data"), max(o.Count, 1))}
+	flags := ""
+	if o.Count > 1 && launch.IsEtcd(o.Command) {
+		// etcd refuses changes of its members before they have been connected for this long.
+		defer time.Sleep(6 * time.Second)
+	} else if o.Count > 1 && !o.Kills {
+		// A leader that a busy machine does not run for some seconds must stay the leader, because
+		// the calls that an election interrupts fail.
+		flags += " --election-timeout 5s"
 	}
 	if o.TLS {
 		var err error
@@ -100,73 +78,41 @@ func Start(o Options) (*Cluster, error) {
 		if c.tls, err = c.files.config(); err != nil {
 			return nil, err
 		}
-		command += fmt.Sprintf(" --cert-file %s --key-file %s --trusted-ca-file %s --client-cert-auth", c.files.serverCert, c.files.serverKey, c.files.authority)
+		flags += fmt.Sprintf(" --cert-file %s --key-file %s --trusted-ca-file %s --client-cert-auth", c.files.serverCert, c.files.serverKey, c.files.authority)
 	}
 	if o.Users {
 		// Each client logs in again, so make the check of passwords cheap.
-		command += " --bcrypt-cost 4"
+		flags += " --bcrypt-cost 4"
 	}
-	var names, urls []string
-	for i := range max(o.Count, 1) {
-		name := fmt.Sprintf("n%d", i)
-		port, err := launch.FreePort()
-		if err != nil {
-			return nil, err
+	for _, m := range c.members {
+		m.Command, m.TLS = m.Command+flags, c.tls
+		if o.Kills {
+			m.Port = launch.Reserve()
 		}
-		if i == 0 && o.Port != 0 {
-			port = o.Port
-		}
-		peer, err := launch.FreePort()
-		if err != nil {
-			return nil, err
-		}
-		dir := filepath.Join(o.Folder, name)
-		if err := os.MkdirAll(dir, 0o700); err != nil {
-			return nil, err
-		}
-		m := &member{dir: filepath.Join(dir, "data"), port: port, peer: peer}
-		advertised := peer
 		if o.Lag > 0 {
-			if advertised, err = launch.FreePort(); err != nil {
+			relay, err := lagging(m.Peer, o.Lag)
+			if err != nil {
 				return nil, err
 			}
-			if m.relay, err = lagging(advertised, peer, o.Lag); err != nil {
-				return nil, err
-			}
-		}
-		m.command = strings.NewReplacer("{name}", name, "{advertised}", strconv.Itoa(advertised)).Replace(command)
-		c.members = append(c.members, m)
-		names = append(names, fmt.Sprintf("%s=127.0.0.1:%d", name, advertised))
-		urls = append(urls, fmt.Sprintf("%s=http://127.0.0.1:%d", name, advertised))
-	}
-	whole := strings.NewReplacer("{cluster}", strings.Join(names, ","), "{cluster_urls}", strings.Join(urls, ","))
-	for i, m := range c.members {
-		m.command = whole.Replace(m.command)
-		if err := c.Restart(i); err != nil {
-			c.Close()
-			return nil, err
+			c.relays, m.Advertised = append(c.relays, relay), relay.Addr().(*net.TCPAddr).Port
 		}
 	}
-	if err := c.ready(); err != nil {
+	c.members[0].Port = cmp.Or(o.Port, c.members[0].Port)
+	err := c.members.Start()
+	if err == nil && o.Users {
+		err = c.enableUsers()
+	}
+	if err != nil {
 		c.Close()
 		return nil, err
 	}
 	return c, nil
 }
 
-func (c *Cluster) ready() error {
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+func (c *Cluster) enableUsers() error {
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
-	// Each member must answer, because the next call may go to any of them.
-	for i := range c.members {
-		if err := c.await(ctx, i); err != nil {
-			return err
-		}
-	}
-	if !c.users {
-		return nil
-	}
-	client, err := c.client("", "", c.Endpoints())
+	client, err := c.client(false)
 	if err != nil {
 		return err
 	}
@@ -187,49 +133,23 @@ func (c *Cluster) ready() error {
 	if err != nil {
 		return fmt.Errorf("could not turn access control on: %w", err)
 	}
-	return nil
-}
-
-// await repeats a read at a member until it succeeds.
-func (c *Cluster) await(ctx context.Context, i int) error {
-	client, err := c.client("", "", c.Endpoints()[i:i+1])
-	if err != nil {
-		return err
+	// The first login may go to any member, so each must have applied this.
+	for _, m := range c.members {
+		err = errors.Join(err, m.AwaitReady())
 	}
-	defer client.Close()
-	for {
-		one, stop := context.WithTimeout(ctx, time.Second)
-		_, err := client.Get(one, "ready")
-		stop()
-		if err == nil {
-			return nil
-		}
-		for _, m := range c.members {
-			select {
-			case <-m.server.Done():
-				return fmt.Errorf("a member has exited during its start; its output:\n%s", m.server.Output())
-			default:
-			}
-		}
-		if ctx.Err() != nil {
-			return fmt.Errorf("no answer of member %d within %v: %w; its output:\n%s", i, patience, err, c.members[i].server.Output())
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
+	return err
 }
 
 // Endpoints returns the client addresses of the members, as URLs.
-func (c *Cluster) Endpoints() []string {
-	scheme := "http"
-	if c.files != nil {
-		scheme = "https"
-	}
-	var all []string
+func (c *Cluster) Endpoints() (all []string) {
 	for _, m := range c.members {
-		all = append(all, fmt.Sprintf("%s://127.0.0.1:%d", scheme, m.port))
+		all = append(all, m.URL())
 	}
 	return all
 }
+
+// Output returns the end of each member's log.
+func (c *Cluster) Output() string { return c.members.Output() }
 
 // Environment returns the variables of etcdctl with which a suite connects to the members.
 func (c *Cluster) Environment() []string {
@@ -243,67 +163,46 @@ func (c *Cluster) Environment() []string {
 	return env
 }
 
-// Client returns a Go client for all members, logged in as User.
-func (c *Cluster) Client() (*clientv3.Client, error) {
-	if c.users {
-		return c.client(User, Password, c.Endpoints())
+// client returns a Go client for all members. It logs in as User if login is set.
+func (c *Cluster) client(login bool) (*clientv3.Client, error) {
+	config := clientv3.Config{Endpoints: c.Endpoints(), TLS: c.tls, DialTimeout: launch.Timeout, Logger: zap.NewNop()}
+	if login {
+		config.Username, config.Password = User, Password
 	}
-	return c.client("", "", c.Endpoints())
+	return clientv3.New(config)
 }
 
-func (c *Cluster) client(user, password string, endpoints []string) (*clientv3.Client, error) {
-	return clientv3.New(clientv3.Config{Endpoints: endpoints, TLS: c.tls, Username: user, Password: password,
-		DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
-}
-
-// Leader waits for a leader, and returns its index.
-func (c *Cluster) Leader() (int, error) {
-	client, err := c.Client()
+// KillLeader waits for a leader, kills it with SIGKILL, and returns its index.
+func (c *Cluster) KillLeader() (leader int, err error) {
+	client, err := c.client(c.users)
 	if err != nil {
 		return 0, err
 	}
 	defer client.Close()
-	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(100 * time.Millisecond) {
-		for i, endpoint := range c.Endpoints() {
+	err = launch.Until(launch.Timeout, func() error {
+		for i, m := range c.members {
 			ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-			status, err := client.Status(ctx, endpoint)
+			status, err := client.Status(ctx, m.URL())
 			cancel()
 			if err == nil && status.Leader != 0 && status.Leader == status.Header.MemberId {
-				return i, nil
+				leader = i
+				m.Kill()
+				return nil
 			}
 		}
-	}
-	return 0, fmt.Errorf("no leader after %v", patience)
-}
-
-// KillLeader kills the leader with SIGKILL, and returns its index.
-func (c *Cluster) KillLeader() (int, error) {
-	leader, err := c.Leader()
-	if err == nil {
-		c.members[leader].server.Kill()
-	}
+		return errors.New("no member leads")
+	})
 	return leader, err
 }
 
-// Restart starts a member with its old folder.
-func (c *Cluster) Restart(i int) error {
-	m := c.members[i]
-	server, err := launch.Spawn(m.command, m.dir, m.port, m.peer)
-	if err == nil {
-		m.server = server
-	}
-	return err
-}
+// Restart starts a member with its old data.
+func (c *Cluster) Restart(i int) error { return c.members[i].Spawn() }
 
 // Close ends all members.
 func (c *Cluster) Close() {
-	for _, m := range c.members {
-		if m.server != nil {
-			m.server.Kill()
-		}
-		if m.relay != nil {
-			m.relay.Close()
-		}
+	c.members.Kill()
+	for _, relay := range c.relays {
+		relay.Close()
 	}
 }
 
@@ -320,12 +219,12 @@ func (c *Cluster) Certificate(user string) (cert, key string, err error) {
 
 // AddUser adds a user who may read and write keys with these prefixes, and nothing else.
 func (c *Cluster) AddUser(name, password string, prefixes ...string) error {
-	client, err := c.Client()
+	client, err := c.client(c.users)
 	if err != nil {
 		return err
 	}
 	defer client.Close()
-	ctx, cancel := context.WithTimeout(context.Background(), patience)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	_, user := client.UserAddWithOptions(ctx, name, password, &clientv3.UserAddOptions{NoPassword: password == ""})
 	_, role := client.RoleAdd(ctx, name)
@@ -347,7 +246,7 @@ func (c *Cluster) MayCompact(role string) error {
 		return err
 	}
 	request.SetBasicAuth(User, Password)
-	client := http.Client{Transport: &http.Transport{TLSClientConfig: c.tls}, Timeout: patience}
+	client := http.Client{Transport: &http.Transport{TLSClientConfig: c.tls}, Timeout: launch.Timeout}
 	defer client.CloseIdleConnections()
 	answer, err := client.Do(request)
 	if err != nil {

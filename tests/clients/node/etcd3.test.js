@@ -26,6 +26,14 @@ function connect(username = ETCDCTL_USER, password = ETCDCTL_PASSWORD, others = 
   return new Etcd3({ hosts, credentials, auth: username && { username, password }, ...others });
 }
 
+// If the response to a renewal arrives after its lease was closed, the client starts a timer of a
+// whole TTL, and never cancels it. Such a timer must not keep the process running.
+const startTimer = globalThis.setTimeout;
+globalThis.setTimeout = (callback, ms, ...args) => {
+  const timer = startTimer(callback, ms, ...args);
+  return ms >= 9_000 ? timer.unref() : timer;
+};
+
 const etcd = connect();
 after(() => etcd.close());
 
@@ -119,19 +127,21 @@ inNamespace("leases", async space => {
   await lease.revoke();
   assert.equal(await space.get("k"), null);
 
-  const kept = space.lease(2);
+  // The younger lease is not renewed, so its end shows that the TTL of the older one has passed.
+  const kept = space.lease(9);
   await kept.put("kept").value("v");
-  await sleep(4_000);
-  assert.equal(await space.get("kept"), "v", "it is renewed");
-  const gone = await space.watch().key("kept").create();
+  const gone = await space.watch().key("released").create();
   const ended = once(gone, "delete");
-  kept.release();
+  const released = space.lease(9);
+  await released.put("released").value("v");
+  released.release();
   await ended;
-  await gone.cancel();
+  assert.equal(await space.get("kept"), "v", "it is renewed");
+  await Promise.all([kept.revoke(), gone.cancel()]);
 });
 
 inNamespace("a lease that ends elsewhere is lost", async space => {
-  const lease = space.lease(2);
+  const lease = space.lease(9);
   const lost = once(lease, "lost");
   await etcd.leaseClient.leaseRevoke({ ID: await lease.grant() });
   await lost;
@@ -139,7 +149,7 @@ inNamespace("a lease that ends elsewhere is lost", async space => {
 });
 
 inNamespace("locks", async space => {
-  await space.lock("l").ttl(10).do(async () => {
+  await space.lock("l").ttl(60).do(async () => {
     await assert.rejects(space.lock("l").acquire(), etcd3.EtcdLockFailedError);
   });
   const lock = await space.lock("l").acquire();
@@ -148,7 +158,7 @@ inNamespace("locks", async space => {
 });
 
 inNamespace("elections", async space => {
-  const election = space.election("office", 10);
+  const election = space.election("office", 60);
   const first = election.campaign("a");
   await first.wait();
   const observer = await election.observe();
@@ -158,7 +168,7 @@ inNamespace("elections", async space => {
   await first.proclaim("a2");
   const second = election.campaign("b");
   const elected = once(second, "elected");
-  await sleep(200);
+  while ((await space.getAll().count()) < 2) await sleep(10);
   assert.equal(await election.leader(), "a2");
   await first.resign();
   await elected;

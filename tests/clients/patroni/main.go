@@ -12,7 +12,7 @@
 //
 // With -consul, Patroni uses Consul's API, and the caller runs the members (see type caller).
 //
-// SUBJECT_CMD starts a member (see package members), and PATRONI is the path of the program.
+// SUBJECT_CMD starts a member (see package launch), and PATRONI is the path of the program.
 // PostgreSQL refuses to run as root. So if this program is root, the servers run in a user
 // namespace as the user postgres.
 package main
@@ -37,7 +37,7 @@ import (
 	"time"
 
 	"tenure.dev/tests/clients/members"
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 // patience is how long a change of roles may take. The lock of a dead primary lasts 20 s, the
@@ -74,7 +74,7 @@ type node struct {
 }
 
 func main() {
-	var options members.Options
+	options := members.Options{Kills: true}
 	flag.BoolVar(&options.TLS, "tls", false, "use TLS with client certificates")
 	flag.BoolVar(&options.Users, "users", false, "turn access control on")
 	keep := flag.Bool("keep", false, "keep the folder with logs")
@@ -83,7 +83,8 @@ func main() {
 	passed, err := run(options, *consul, *keep)
 	failed := 0
 	if err != nil {
-		fmt.Println("FAIL", err)
+		// Each step needs the ones before it, so only the whole run can be repeated.
+		fmt.Printf("FAIL Patroni\nrepeat: -keep\n  %v\n", err)
 		failed = 1
 	}
 	fmt.Printf("%d passed, %d failed\n", passed, failed)
@@ -179,13 +180,8 @@ func newNode(name, folder string, store map[string]any) (*node, error) {
 	if err := os.MkdirAll(folder, 0o700); err != nil {
 		return nil, err
 	}
+	n.rest, n.port = launch.Reserve(), launch.Reserve()
 	var err error
-	if n.rest, err = launch.FreePort(); err != nil {
-		return nil, err
-	}
-	if n.port, err = launch.FreePort(); err != nil {
-		return nil, err
-	}
 	if n.log, err = os.Create(filepath.Join(folder, "log")); err != nil {
 		return nil, err
 	}

@@ -24,7 +24,7 @@ if around.AUTHORITY:
 
 def connect(user=around.USER, password=around.PASSWORD):
     client = etcd3.Client(
-        host=around.HOST, port=around.PORT, protocol=around.ENDPOINTS[0].scheme, timeout=30,
+        host=around.HOST, port=around.PORT, protocol=around.ENDPOINTS[0].scheme, timeout=around.TIMEOUT,
         cert=(around.CERTIFICATE, around.KEY) if around.CERTIFICATE else (), verify=around.AUTHORITY)
     if user:
         client.auth(user, password)
@@ -83,13 +83,11 @@ def test_watch(etcd, prefix):
     watcher.onEvent(lambda event: (seen.append(event), len(seen) == 2 and both.set()))
     watcher.runDaemon()
     etcd.put(prefix + "k", "2")
-    assert both.wait(20)
+    assert both.wait(around.TIMEOUT)
     watcher.stop()
     assert [event.value for event in seen] == [b"1", b"2"] and seen[1].prev_kv.value == b"1"
-    later = threading.Timer(0.5, etcd.delete_range, [prefix + "k"])
-    later.start()
-    assert etcd.Watcher(key=prefix + "k", no_put=True).watch_once(timeout=20).type == etcd3.EventType.DELETE
-    later.join()
+    with around.repeating(lambda: (etcd.put(prefix + "k", "3"), etcd.delete_range(prefix + "k"))):
+        assert etcd.Watcher(key=prefix + "k", no_put=True).watch_once(timeout=around.TIMEOUT).type == etcd3.EventType.DELETE
 
 
 def test_lease(etcd, prefix):
@@ -105,7 +103,7 @@ def test_lease(etcd, prefix):
 
 
 def test_lock(etcd, prefix):
-    with etcd.Lock(prefix + "l", lock_ttl=20) as lock:
+    with etcd.Lock(prefix + "l", lock_ttl=600) as lock:
         assert lock.is_acquired and lock.holders() == 1
         with pytest.raises(etcd3.stateful.lock.EtcdLockAcquireTimeout):
             etcd.Lock(prefix + "l").acquire(timeout=0.5)
@@ -113,7 +111,7 @@ def test_lock(etcd, prefix):
 
 
 def test_the_lock_service(etcd, prefix):
-    lease = etcd.lease_grant(30).ID
+    lease = etcd.lease_grant(600).ID
     held = etcd.call_rpc("/lock/lock", {"name": base64.b64encode(prefix.encode()).decode(), "lease": lease}, encode=False, raw=True).json()
     assert base64.b64decode(held["key"]).startswith(prefix.encode())
     etcd.call_rpc("/lock/unlock", {"key": held["key"]}, encode=False, raw=True)

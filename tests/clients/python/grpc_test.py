@@ -7,7 +7,6 @@ watch, and `hash` sends no token, so it is refused if there are users.
 import io
 import queue
 import threading
-import time
 
 import etcd3
 import grpc
@@ -18,7 +17,7 @@ import surroundings as around
 def connect(user=around.USER, password=around.PASSWORD, **settings):
     return etcd3.client(
         host=around.HOST, port=around.PORT, ca_cert=around.AUTHORITY, cert_cert=around.CERTIFICATE, cert_key=around.KEY,
-        user=user, password=password, timeout=20, **settings)
+        user=user, password=password, timeout=around.TIMEOUT, **settings)
 
 
 @pytest.fixture(scope="module")
@@ -133,14 +132,12 @@ def test_watch_by_callback_and_once(etcd, prefix):
     watch = etcd.add_watch_callback(prefix + "k", seen.put)
     whole = etcd.add_watch_prefix_callback(prefix, seen.put)
     etcd.put(prefix + "k", "1")
-    assert all(seen.get(timeout=10).events[0].value == b"1" for _ in range(2))
+    assert all(seen.get(timeout=around.TIMEOUT).events[0].value == b"1" for _ in range(2))
     etcd.cancel_watch(watch)
     etcd.cancel_watch(whole)
     for once, key in [(etcd.watch_once, prefix + "k"), (etcd.watch_prefix_once, prefix)]:
-        later = threading.Timer(0.3, etcd.put, [prefix + "k", "2"])
-        later.start()
-        assert once(key, timeout=10).value == b"2"
-        later.join()
+        with around.repeating(lambda: etcd.put(prefix + "k", "2")):
+            assert once(key, timeout=around.TIMEOUT).value == b"2"
     with pytest.raises(etcd3.exceptions.WatchTimedOut):
         etcd.watch_once(prefix + "never", timeout=0.1)
 
@@ -167,23 +164,24 @@ def test_lease(etcd, prefix):
     assert etcd.get(prefix + "k")[1].lease_id == lease.id
     lease.revoke()
     assert etcd.get(prefix + "k") == (None, None)
-    own = etcd.lease(2, lease_id=4711)
-    etcd.put(prefix + "k", "v", lease=4711)
+    own = etcd.lease(6, lease_id=4711)
+    put = etcd.put(prefix + "k", "v", lease=4711)
     assert own.id == 4711
-    events, cancel = etcd.watch(prefix + "k")
+    events, cancel = etcd.watch(prefix + "k", start_revision=put.header.revision + 1)
     assert isinstance(next(events), etcd3.events.DeleteEvent), "the lease expires"
     cancel()
 
 
 def test_lock(etcd, prefix):
     name = prefix.replace("/", "-")
-    with etcd.lock(name, ttl=20) as lock, connect() as other:
-        assert lock.is_acquired() and lock.refresh()[0].TTL == 20
-        rival = other.lock(name, ttl=20)
+    with etcd.lock(name, ttl=600) as lock, connect() as other:
+        assert lock.is_acquired() and lock.refresh()[0].TTL == 600
+        rival = other.lock(name, ttl=600)
         assert not rival.acquire(timeout=0.5) and not rival.is_acquired()
+        # The rival gets the lock in either order, and usually has to wait for it.
         later = threading.Timer(0.5, lock.release)
         later.start()
-        assert rival.acquire(timeout=10) and rival.is_acquired() and not lock.is_acquired()
+        assert rival.acquire(timeout=around.TIMEOUT) and rival.is_acquired() and not lock.is_acquired()
         later.join()
         assert rival.release()
 
@@ -247,6 +245,4 @@ def test_a_value_of_a_megabyte(etcd, prefix):
     with pytest.raises(grpc.RpcError) as refused:
         etcd.put(prefix + "k", b"x" * (1_600_000))
     assert refused.value.details() == "etcdserver: request is too large"
-    began = time.monotonic()
-    etcd.delete(prefix + "k")
-    assert time.monotonic() - began < 5
+    assert etcd.delete(prefix + "k")

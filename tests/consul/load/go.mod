@@ -1,3 +1,7 @@
 module tenure.dev/tests/consul/load
 
 go 1.26.0
+
+require tenure.dev/tests v0.0.0
+
+replace tenure.dev/tests => ../..

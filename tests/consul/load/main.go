@@ -46,7 +46,7 @@ func run() int {
 	scratch = must(os.MkdirTemp("", "tenure-consul-load-"))
 	defer os.RemoveAll(scratch)
 	fmt.Println("| Work | Consul | Tenure | Factor | Wanted | |\n|---|--:|--:|--:|---|---|")
-	results := map[string]int{}
+	results, failures := map[string]int{}, ""
 	for _, work := range []struct {
 		name    string
 		measure func(product string) []figure
@@ -64,11 +64,14 @@ func run() int {
 				wanted, result = fmt.Sprintf("below %g %s", ours.limit, ours.unit), verdict[ours.value < ours.limit]
 			}
 			results[result]++
+			if result == "MISSED" {
+				failures += fmt.Sprintf("FAIL %s\nrepeat: -only %s\n", ours.name, work.name)
+			}
 			fmt.Printf("| %s | %.2f %s | %.2f %s | %.1fx | %s | %s |\n",
 				ours.name, theirs, ours.unit, ours.value, ours.unit, theirs/ours.value, wanted, result)
 		}
 	}
-	fmt.Printf("\n%d passed, %d failed\n", results["met"], results["MISSED"])
+	fmt.Printf("\n%s%d passed, %d failed\n", failures, results["met"], results["MISSED"])
 	return min(results["MISSED"], 1)
 }
 
@@ -261,7 +264,7 @@ func failover(product string) []figure {
 		servers, leader := start(product, 3), -1
 		until(func() bool {
 			leader = slices.IndexFunc(servers, func(s *server) bool {
-				return strings.Contains(string(s.try("GET", "/v1/status/leader", time.Second)), s.peer)
+				return strings.Contains(string(s.try("GET", "/v1/status/leader", time.Second)), loopback(s.Peer))
 			})
 			return leader >= 0
 		})

@@ -5,62 +5,58 @@ import (
 	"encoding/json"
 	"fmt"
 	"io"
-	"math/rand/v2"
 	"net"
 	"net/http"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strconv"
 	"strings"
 	"syscall"
 	"time"
 	"unsafe"
+
+	"tenure.dev/tests/launch"
 )
 
 type server struct {
-	name, http, dns, lan, peer string
-	process                    *exec.Cmd
+	*launch.Member
+	http, dns string
 }
 
 // start runs a cluster of "Tenure" or "Consul" with fsync on, and waits until it takes writes.
 func start(product string, size int) (servers []*server) {
-	folder := must(os.MkdirTemp(scratch, product))
-	var peers, joins []string
-	for at := range size {
-		s := &server{fmt.Sprint("n", at), address(), address(), address(), address(), nil}
-		servers, peers, joins = append(servers, s), append(peers, s.name+"="+s.peer), append(joins, s.lan)
+	command := os.Getenv("TENURE") + " serve --data-dir {dir} --listen {ip}:{port} --consul {ip}:0 --dns {ip}:0"
+	if size > 1 {
+		command += " --insecure"
 	}
-	for _, s := range servers {
-		data := filepath.Join(folder, s.name)
-		args := []string{"serve", "--name", s.name, "--data-dir", data, "--listen", s.lan,
-			"--peer-listen", s.peer, "--consul", s.http, "--dns", s.dns, "--log-level", "error"}
-		if size > 1 {
-			args = append(args, "--cluster", strings.Join(peers, ","), "--insecure")
-		}
+	var joins []string
+	for _, m := range launch.New(command, filepath.Join(must(os.MkdirTemp(scratch, product)), "data"), size) {
+		s := &server{Member: m}
 		if product == "Consul" {
+			web, dns, lan := launch.Reserve(), launch.Reserve(), launch.Reserve()
+			s.http, s.dns, joins = loopback(web), loopback(dns), append(joins, loopback(lan))
 			type object = map[string]any
 			config := object{
-				"node_name": s.name, "data_dir": data, "bind_addr": "127.0.0.1", "server": true,
+				"node_name": m.Name, "data_dir": m.Dir, "bind_addr": m.IP, "server": true,
 				"bootstrap_expect": size, "retry_join": joins, "retry_interval": "1s",
 				"disable_update_check": true, "log_level": "error",
 				"performance": object{"raft_multiplier": 1},
 				"limits":      object{"http_max_conns_per_client": *readers + 1200},
-				"ports": object{"http": port(s.http), "dns": port(s.dns), "serf_lan": port(s.lan),
-					"server": port(s.peer), "serf_wan": -1, "grpc": -1, "grpc_tls": -1},
+				"ports": object{"http": web, "dns": dns, "serf_lan": lan,
+					"server": m.Peer, "serf_wan": -1, "grpc": -1, "grpc_tls": -1},
 			}
-			check(os.WriteFile(data+".json", must(json.Marshal(config)), 0o600))
-			args = []string{"agent", "-config-file", data + ".json"}
+			check(os.MkdirAll(m.Dir, 0o700))
+			check(os.WriteFile(m.Dir+".json", must(json.Marshal(config)), 0o600))
+			m.Command = os.Getenv("CONSUL") + " agent -config-file {dir}.json"
 		}
-		s.process = exec.Command(os.Getenv(strings.ToUpper(product)), args...)
-		if product == "Tenure" {
-			s.process.Stderr = os.Stderr
-		}
-		// The servers end with this program, even if it panics.
-		s.process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
-		check(s.process.Start())
+		check(m.Spawn())
+		servers = append(servers, s)
 	}
 	for _, s := range servers {
+		if product == "Tenure" {
+			s.http = must(s.AwaitAddress("clients of Consul connect to"))
+			s.dns = must(s.AwaitAddress("DNS for the domain `consul` is served on"))
+		}
 		until(func() bool { return s.try("PUT", "/v1/kv/ready", time.Second) != nil })
 	}
 	return servers
@@ -68,8 +64,7 @@ func start(product string, size int) (servers []*server) {
 
 func stop(servers ...*server) {
 	for _, s := range servers {
-		s.process.Process.Kill()
-		s.process.Wait()
+		s.Kill()
 	}
 }
 
@@ -92,7 +87,7 @@ func (s *server) try(method, path string, timeout time.Duration) []byte {
 // as /proc/PID/stat, but in nanoseconds instead of steps of 10 ms.
 func (s *server) cpu() time.Duration {
 	var now syscall.Timespec
-	clock := ^s.process.Process.Pid<<3 | 2
+	clock := ^s.Pid()<<3 | 2
 	_, _, errno := syscall.Syscall(syscall.SYS_CLOCK_GETTIME, uintptr(clock), uintptr(unsafe.Pointer(&now)), 0)
 	if errno != 0 {
 		panic(errno)
@@ -102,7 +97,7 @@ func (s *server) cpu() time.Duration {
 
 // memory is the resident memory without mapped files, in bytes.
 func (s *server) memory() float64 {
-	status := must(os.ReadFile(fmt.Sprintf("/proc/%d/status", s.process.Process.Pid)))
+	status := must(os.ReadFile(fmt.Sprintf("/proc/%d/status", s.Pid())))
 	_, rest, _ := strings.Cut(string(status), "RssAnon:")
 	return 1024 * must(strconv.ParseFloat(strings.Fields(rest)[0], 64))
 }
@@ -148,29 +143,11 @@ func (c client) call(method, path string, body []byte) string {
 	return c.receive()
 }
 
-var nextPort = 4000 + rand.IntN(2000)
-
-func address() string {
-	for {
-		nextPort++
-		address := fmt.Sprint("127.0.0.1:", nextPort)
-		if tcp, err := net.Listen("tcp", address); err == nil {
-			tcp.Close()
-			if udp, err := net.ListenPacket("udp", address); err == nil {
-				udp.Close()
-				return address
-			}
-		}
-	}
-}
-
-func port(address string) int {
-	return must(net.ResolveTCPAddr("tcp", address)).Port
-}
+func loopback(port int) string { return fmt.Sprint("127.0.0.1:", port) }
 
 func until(condition func() bool) {
 	for started := time.Now(); !condition(); time.Sleep(2 * time.Millisecond) {
-		if time.Since(started) > time.Minute {
+		if time.Since(started) > launch.Timeout {
 			panic("a server did not get ready within a minute")
 		}
 	}

@@ -20,9 +20,8 @@ import (
 	"slices"
 	"strings"
 	"sync"
-	"time"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 // step is one call of etcdctl. In its arguments, {lease} and {member} are the lease and the member
@@ -34,7 +33,7 @@ type step struct {
 	stdin string
 	// The command never ends by itself: end it after this many lines.
 	lines int
-	// beside runs while the command is running: after its first line, or after half a second.
+	// beside runs as soon as the command watches.
 	beside string
 	// Compare only the exit code and the names of the fields, because the values differ between
 	// servers.
@@ -114,7 +113,7 @@ var scripts = []script{
 		{args: "lease timetolive {lease}"}, {args: "lease keep-alive {lease} --once"}, {args: "get l"}, {args: "lease grant 0"}, {args: "lease grant 9000000001"},
 	}},
 	{"lock-and-elect", []step{
-		{args: "lock name -- echo inside"}, {args: "lock name --ttl 5 -- false"}, {args: "lock name", lines: 1},
+		{args: "lock name -- echo inside"}, {args: "lock name --ttl 600 -- false"}, {args: "lock name", lines: 1},
 		{args: "elect office me", lines: 2}, {args: "elect -l office", beside: "elect office other", lines: 2},
 		{args: "get name --prefix"}, {args: "get office --prefix"}, // nothing is left; the revision depends on who was interrupted when
 	}},
@@ -152,7 +151,11 @@ var notServed = []struct {
 
 type side struct {
 	name, addr, lease, member, scratch string
+	server                             *launch.Member
 }
+
+// noResult is the code of a command that did not start, or that hangs.
+const noResult = -1
 
 type result struct {
 	code           int
@@ -197,39 +200,47 @@ func run(refCmd, subjectCmd, only string) (int, error) {
 	}
 	defer os.RemoveAll(scratch)
 	passed, failed := 0, 0
-	count := func(name, problem string) {
+	var (
+		mu    sync.Mutex
+		group sync.WaitGroup
+	)
+	count := func(script, name, problem string) {
+		mu.Lock()
+		defer mu.Unlock()
 		if problem == "" {
 			passed++
 			return
 		}
 		failed++
-		fmt.Printf("FAIL %s: %s\n", name, problem)
+		fmt.Printf("FAIL %s: %s\nrepeat: -only '^%[1]s$'\n  %[3]s\n", script, name, strings.TrimSpace(problem))
 	}
-	// Each script gets two new servers, so that a difference in revisions does not affect the next
-	// scripts.
-	for i, s := range scripts {
-		if !wanted.MatchString(s.name) {
-			continue
+	// Each script gets two new servers, so that a difference in revisions does not affect the other
+	// scripts. Much of its time is spent waiting for them, so several scripts run at once.
+	slots := make(chan struct{}, 3)
+	play := func(script string, body func(ref, sub *side)) {
+		if wanted.MatchString(script) {
+			slots <- struct{}{}
+			group.Go(func() {
+				if err := withPair(refCmd, subjectCmd, filepath.Join(scratch, script), body); err != nil {
+					count(script, "start", err.Error())
+				}
+				<-slots
+			})
 		}
-		err := withPair(refCmd, subjectCmd, filepath.Join(scratch, fmt.Sprint(i)), func(ref, sub *side) {
+	}
+	for _, s := range scripts {
+		play(s.name, func(ref, sub *side) {
 			for _, step := range s.steps {
-				count(s.name+": "+step.program()+" "+step.args, compare(ref, sub, step))
+				count(s.name, step.program()+" "+step.args, compare(ref, sub, step))
 			}
 		})
-		if err != nil {
-			return 2, err
-		}
 	}
-	if wanted.MatchString("notserved") {
-		err := withPair(refCmd, subjectCmd, filepath.Join(scratch, "last"), func(ref, sub *side) {
-			for _, entry := range notServed {
-				count("not served: etcdctl "+entry.args, refusal(ref, sub, entry.args, entry.expectation))
-			}
-		})
-		if err != nil {
-			return 2, err
+	play("notserved", func(ref, sub *side) {
+		for _, entry := range notServed {
+			count("notserved", "etcdctl "+entry.args, refusal(ref, sub, entry.args, entry.expectation))
 		}
-	}
+	})
+	group.Wait()
 	if selfcheck {
 		fmt.Printf("%d differences noticed\n", failed)
 		passed, failed = min(failed, 1), 1-min(failed, 1)
@@ -252,19 +263,20 @@ func withPair(refCmd, subjectCmd, scratch string, body func(ref, sub *side)) err
 	var sides []*side
 	for _, each := range []struct{ name, command string }{{"reference", refCmd}, {"subject", subjectCmd}} {
 		command := each.command
-		if !strings.Contains(command, " ") {
-			command = launch.EtcdCommand(command)
+		if !launch.IsEtcd(command) && !strings.Contains(command, "{peer}") {
+			// After `member add`, a lone member listens for peers.
+			command += " --peer-listen {ip}:{peer}"
 		}
 		dir := filepath.Join(scratch, each.name)
 		if err := os.MkdirAll(dir, 0o755); err != nil {
 			return err
 		}
-		server, err := launch.Start(command, filepath.Join(dir, "data"), 30*time.Second)
+		server, err := launch.Start(command, filepath.Join(dir, "data"))
 		if err != nil {
 			return fmt.Errorf("%s: %w", each.name, err)
 		}
 		defer server.Kill()
-		sides = append(sides, &side{name: each.name, addr: server.Addr, scratch: dir})
+		sides = append(sides, &side{name: each.name, addr: server.Addr(), scratch: dir, server: server})
 	}
 	body(sides[0], sides[1])
 	return nil
@@ -282,7 +294,7 @@ func compare(ref, sub *side, s step) string {
 	if verbose {
 		fmt.Printf("%s %s: exit %d\n%s%s", s.program(), s.args, want.code, want.stdout, want.stderr)
 	}
-	if want == got {
+	if want == got && got.code != noResult {
 		return ""
 	}
 	return fmt.Sprintf("\n  reference: exit %d\n%s%s\n  subject: exit %d\n%s%s", want.code, want.stdout, want.stderr, got.code, got.stdout, got.stderr)
@@ -303,7 +315,13 @@ func refusal(ref, sub *side, args, expectation string) string {
 
 // call runs etcdctl once, and hides values that always differ between servers.
 func (s *side) call(st step) result {
-	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+	if st.beside != "" {
+		// The watchers of earlier steps must not be mistaken for this one.
+		if err := s.server.AwaitWatchers(0); err != nil {
+			return result{code: noResult, stderr: err.Error()}
+		}
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	cmd := s.command(ctx, st.args)
 	if st.utl {
@@ -313,11 +331,11 @@ func (s *side) call(st step) result {
 	if st.stdin != "" {
 		cmd.Stdin = strings.NewReader(st.stdin)
 	}
-	out := &lineCounter{reached: make(chan struct{}), first: make(chan struct{}), want: st.lines}
+	out := &lineCounter{reached: make(chan struct{}), want: st.lines}
 	var stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = out, &stderr
 	if err := cmd.Start(); err != nil {
-		return result{code: -1, stderr: err.Error()}
+		return result{code: noResult, stderr: err.Error()}
 	}
 	ended := make(chan struct{})
 	go func() {
@@ -325,12 +343,10 @@ func (s *side) call(st step) result {
 		close(ended)
 	}()
 	var beside *exec.Cmd
-	besideOut := &lineCounter{reached: make(chan struct{}), first: make(chan struct{})}
+	besideOut := &lineCounter{reached: make(chan struct{}), want: 1}
 	if st.beside != "" {
-		// A watch prints nothing before the first event, so give it some time to start.
-		select {
-		case <-out.first:
-		case <-time.After(500 * time.Millisecond):
+		if err := s.server.AwaitWatchers(1); err != nil {
+			return result{code: noResult, stderr: err.Error()}
 		}
 		beside = s.command(ctx, st.beside)
 		beside.Stdout = besideOut
@@ -343,16 +359,11 @@ func (s *side) call(st step) result {
 		case <-ended:
 			code = cmd.ProcessState.ExitCode()
 		case <-ctx.Done():
-			code = -2
+			code = noResult
 		}
 		// After an interrupt, lock and elect release what they hold.
 		_ = cmd.Process.Signal(os.Interrupt)
-		select {
-		case <-ended:
-		case <-time.After(3 * time.Second):
-			_ = cmd.Process.Kill()
-			<-ended
-		}
+		<-ended
 	} else {
 		<-ended
 		code = cmd.ProcessState.ExitCode()
@@ -361,8 +372,8 @@ func (s *side) call(st step) result {
 		// The watcher may see a change before the command that made it ends. An interrupted elect would
 		// then leave its key.
 		select {
-		case <-besideOut.first:
-		case <-time.After(3 * time.Second):
+		case <-besideOut.reached:
+		case <-ctx.Done():
 		}
 		_ = beside.Process.Signal(os.Interrupt)
 		_ = beside.Wait()
@@ -388,7 +399,7 @@ func (s *side) command(ctx context.Context, args string) *exec.Cmd {
 		args = strings.ReplaceAll(args, "put k one", "put k spoiled")
 	}
 	cmd := exec.CommandContext(ctx, etcdctl, append([]string{"--endpoints", s.addr}, strings.Fields(args)...)...)
-	cmd.Env = append(os.Environ(), "ETCDCTL_API=3", "ETCDCTL_DIAL_TIMEOUT=10s") // it covers the login, which is slow on a busy machine
+	cmd.Env = append(os.Environ(), "ETCDCTL_API=3", "ETCDCTL_DIAL_TIMEOUT=1m", "ETCDCTL_COMMAND_TIMEOUT=1m")
 	return cmd
 }
 
@@ -460,11 +471,11 @@ func typeOf(value any) string {
 
 // lineCounter collects output, and signals when it has enough lines.
 type lineCounter struct {
-	mu             sync.Mutex
-	buffer         bytes.Buffer
-	want           int
-	first, reached chan struct{}
-	sawFirst, done bool
+	mu      sync.Mutex
+	buffer  bytes.Buffer
+	want    int
+	reached chan struct{}
+	done    bool
 }
 
 func (l *lineCounter) Write(p []byte) (int, error) {
@@ -472,10 +483,6 @@ func (l *lineCounter) Write(p []byte) (int, error) {
 	defer l.mu.Unlock()
 	l.buffer.Write(p)
 	lines := bytes.Count(l.buffer.Bytes(), []byte("\n"))
-	if lines > 0 && !l.sawFirst {
-		l.sawFirst = true
-		close(l.first)
-	}
 	if l.want > 0 && lines >= l.want && !l.done {
 		l.done = true
 		close(l.reached)

@@ -188,7 +188,7 @@ func authService(c *comparison) {
 			w.auth(user, request)
 		}
 		w.do(user, "LeaseGrant", func(ctx context.Context, e *endpoint) (proto.Message, error) {
-			return e.lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 77, TTL: 60})
+			return e.lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: 77, TTL: 600})
 		})
 		w.do(user, "MemberList", func(ctx context.Context, e *endpoint) (proto.Message, error) {
 			reply, err := e.cluster.MemberList(ctx, &pb.MemberListRequest{})

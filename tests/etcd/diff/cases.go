@@ -407,12 +407,12 @@ func compaction(c *comparison) {
 
 func leaseLimits(c *comparison) {
 	c.expect(grant(c, 41, 1), "TTL=2")
-	c.expect(grant(c, 41, 60), "lease already exists")
 	c.expect(grant(c, 42, 9_000_000_001), "too large lease TTL")
 	grant(c, 43, 9_000_000_000)
+	c.expect(grant(c, 43, 60), "lease already exists")
 	grant(c, 44, 0)
 	grant(c, 45, -3)
-	grant(c, -9, 100)
+	grant(c, -9, 900)
 	c.both("LeaseGrant without id", func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
@@ -456,7 +456,7 @@ func leaseKeys(c *comparison) {
 }
 
 func leaseKeepAlive(c *comparison) {
-	grant(c, 61, 100)
+	grant(c, 61, 900)
 	c.both("LeaseKeepAlive", func(e *endpoint) string { return e.keepAlive(61, 404, 61, 0, -1) })
 	c.both("LeaseKeepAlive closed at once", func(e *endpoint) string { return e.keepAlive() })
 	revoke(c, 61)
@@ -464,7 +464,10 @@ func leaseKeepAlive(c *comparison) {
 }
 
 func leaseExpiry(c *comparison) {
-	grant(c, 71, 2)
+	// The lease must first outlast the next steps.
+	const ttl = 6
+	started := time.Now()
+	grant(c, 71, ttl)
 	put(c, &pb.PutRequest{Key: []byte("e1"), Lease: 71})
 	put(c, &pb.PutRequest{Key: []byte("e2"), Lease: 71})
 	put(c, &pb.PutRequest{Key: []byte("stays")})
@@ -476,7 +479,6 @@ func leaseExpiry(c *comparison) {
 		e.streams[0] = stream
 		return stream.create(&pb.WatchCreateRequest{Key: []byte{0}, RangeEnd: []byte{0}, PrevKv: true})
 	})
-	started := time.Now()
 	c.both("wait for the expiry of lease 71", func(e *endpoint) string {
 		for time.Since(started) < callLimit {
 			ctx, cancel := limited()
@@ -486,7 +488,7 @@ func leaseExpiry(c *comparison) {
 				return renderError(err)
 			}
 			if resp.Count == 0 {
-				if early := time.Since(started); early < 1500*time.Millisecond {
+				if early := time.Since(started); early < ttl*time.Second {
 					return fmt.Sprintf("gone after %v, before its time", early)
 				}
 				return "gone"
@@ -497,7 +499,7 @@ func leaseExpiry(c *comparison) {
 	})
 	timeToLive(c, 71)
 	get(c, all())
-	c.eventually(3*time.Second, "events", func(e *endpoint) string { return sortedEvents(e.streams[0]) })
+	c.eventually("events", func(e *endpoint) string { return sortedEvents(e.streams[0]) })
 }
 
 // sortedEvents returns the report with sorted events, because the keys of a lease are deleted in
@@ -535,7 +537,7 @@ func inSync(c *comparison, stream int) {
 }
 
 func events(c *comparison, stream int) {
-	c.eventually(3*time.Second, "events", func(e *endpoint) string { return e.streams[stream].report() })
+	c.eventually("events", func(e *endpoint) string { return e.streams[stream].report() })
 }
 
 func watchIDs(c *comparison) {
@@ -603,8 +605,9 @@ func watchFilters(c *comparison) {
 	inSync(c, 0)
 }
 
-// progressAnswers counts the answers to one manual progress request within half a second.
-func progressAnswers(e *endpoint, stream int) string {
+// progressAnswers counts the answers to one manual progress request. No later message
+// proves that a response will not come, so it waits for half a second if none is expected.
+func progressAnswers(e *endpoint, stream int, isExpected bool) string {
 	w := e.streams[stream]
 	w.mu.Lock()
 	before := len(w.progress)
@@ -612,7 +615,11 @@ func progressAnswers(e *endpoint, stream int) string {
 	if err := w.requestProgress(); err != nil {
 		return err.Error()
 	}
-	w.wait(500*time.Millisecond, func() bool { return len(w.progress) > before })
+	limit := 500 * time.Millisecond
+	if isExpected {
+		limit = callLimit
+	}
+	w.wait(limit, func() bool { return len(w.progress) > before })
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	return fmt.Sprint(w.progress[before:])
@@ -620,16 +627,16 @@ func progressAnswers(e *endpoint, stream int) string {
 
 func watchProgress(c *comparison) {
 	openStream(c, 0)
-	c.both("progress without a watcher", func(e *endpoint) string { return progressAnswers(e, 0) })
+	c.both("progress without a watcher", func(e *endpoint) string { return progressAnswers(e, 0, false) })
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("p")})
 	put(c, &pb.PutRequest{Key: []byte("unrelated")})
-	c.both("progress in sync", func(e *endpoint) string { return progressAnswers(e, 0) })
+	c.both("progress in sync", func(e *endpoint) string { return progressAnswers(e, 0, true) })
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("p"), WatchId: 9, StartRevision: c.ref.revision.Load() + 100})
-	c.both("progress with a watcher of the future", func(e *endpoint) string { return progressAnswers(e, 0) })
+	c.both("progress with a watcher of the future", func(e *endpoint) string { return progressAnswers(e, 0, false) })
 	cancelWatch(c, 0, 9)
-	c.both("progress after its end", func(e *endpoint) string { return progressAnswers(e, 0) })
+	c.both("progress after its end", func(e *endpoint) string { return progressAnswers(e, 0, true) })
 	cancelWatch(c, 0, 0)
-	c.both("progress after the last watcher", func(e *endpoint) string { return progressAnswers(e, 0) })
+	c.both("progress after the last watcher", func(e *endpoint) string { return progressAnswers(e, 0, false) })
 }
 
 func watchFragment(c *comparison) {

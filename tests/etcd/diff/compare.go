@@ -8,6 +8,8 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 )
 
 // comparison runs steps against both endpoints at once and stops its case at the first step that
@@ -54,9 +56,14 @@ func (c *comparison) both(what string, step func(*endpoint) string) string {
 
 // eventually repeats a step until both sides agree or the time is over, for effects that need some
 // time.
-func (c *comparison) eventually(limit time.Duration, what string, step func(*endpoint) string) string {
+func (c *comparison) eventually(what string, step func(*endpoint) string) string {
 	c.steps++
 	c.history = append(c.history, what)
+	limit := callLimit
+	if c.sub.tamper != nil {
+		// The self-check expects the sides to disagree.
+		limit = 3 * time.Second
+	}
 	for deadline := time.Now().Add(limit); ; time.Sleep(20 * time.Millisecond) {
 		ref, sub := step(c.ref), step(c.sub)
 		if ref == sub {
@@ -105,6 +112,7 @@ func (c *comparison) run(body func(*comparison)) (failure error) {
 // failed case does not affect the next one.
 func (c *comparison) reset() error {
 	for _, e := range []*endpoint{c.ref, c.sub} {
+		e.began = time.Now()
 		if err := e.empty(); err != nil {
 			return fmt.Errorf("emptying %s: %w", e.name, err)
 		}
@@ -139,7 +147,8 @@ func (e *endpoint) empty() error {
 		return err
 	}
 	for _, lease := range leases.Leases {
-		if _, err := e.lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease.ID}); err != nil {
+		// A short lease of the last case may expire in the meantime.
+		if _, err := e.lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: lease.ID}); err != nil && status.Code(err) != codes.NotFound {
 			return err
 		}
 	}

@@ -16,11 +16,13 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
+
+	"tenure.dev/tests/launch"
 )
 
 // callLimit is the limit for every call. An endpoint that hangs causes a difference, not a test
 // that hangs.
-const callLimit = 10 * time.Second
+const callLimit = launch.Timeout
 
 // endpoint is one of the two servers. It is called without a client library.
 type endpoint struct {
@@ -36,6 +38,8 @@ type endpoint struct {
 	streams map[int]*watchStream
 	// The newest revision in the header of any answer.
 	revision atomic.Int64
+	// When the current case began. None of its leases is older.
+	began time.Time
 	// With strictPrev, a prev_kv that no watcher requested is a difference. The real etcd sends such,
 	// so it is off there.
 	strictPrev bool

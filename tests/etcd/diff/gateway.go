@@ -11,7 +11,6 @@ import (
 	"net/http"
 	"slices"
 	"strings"
-	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
 )
@@ -315,7 +314,7 @@ func httpHealth(c *comparison) {
 		})
 	}
 	gateway(c, http.MethodPost, "/health", "")
-	c.eventually(time.Second, "GET /metrics", func(e *endpoint) string {
+	c.eventually("GET /metrics", func(e *endpoint) string {
 		code, kind, _, err := e.httpDo(http.MethodGet, "/metrics", "")
 		if err != nil {
 			return "no answer"

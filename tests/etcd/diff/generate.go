@@ -339,7 +339,8 @@ func (e *endpoint) timeToLive(r *pb.LeaseTimeToLiveRequest) string {
 	resp, err := e.lease.LeaseTimeToLive(ctx, r)
 	if err == nil {
 		slices.SortFunc(resp.Keys, slices.Compare)
-		if resp.TTL <= resp.GrantedTTL && resp.TTL >= resp.GrantedTTL-30 && resp.TTL > 0 {
+		age := int64(time.Since(e.began).Seconds()) + 2 // at most, with rounding
+		if resp.TTL <= resp.GrantedTTL && resp.TTL >= resp.GrantedTTL-age && resp.TTL > 0 {
 			resp.TTL = resp.GrantedTTL
 		}
 	}
@@ -473,7 +474,7 @@ func (g *generator) sync() {
 			return e.streams[id].awaitProgress(revision)
 		})
 		g.c.expect(text, "in sync")
-		g.c.eventually(3*time.Second, fmt.Sprintf("events of stream %d", id), func(e *endpoint) string { return e.streams[id].report() })
+		g.c.eventually(fmt.Sprintf("events of stream %d", id), func(e *endpoint) string { return e.streams[id].report() })
 	}
 }
 

@@ -19,7 +19,7 @@ import (
 	"strings"
 	"time"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 type options struct {
@@ -47,7 +47,7 @@ func main() {
 	flag.StringVar(&o.skip, "skip", "", "leave out the fixed cases whose name matches")
 	flag.BoolVar(&o.selfcheck, "selfcheck", false, "prove that the harness can fail: spoil answers of a second reference in known ways, each must be noticed")
 	flag.BoolVar(&o.verbose, "v", false, "name every case")
-	flag.DurationVar(&o.budget, "budget", 150*time.Second, "start no further program after this time")
+	flag.DurationVar(&o.budget, "budget", 0, "skip the programs that would start after this time; 0: no limit")
 	flag.IntVar(&o.failuresMax, "failures", 10, "stop after this many differences")
 	flag.BoolVar(&o.noCases, "no-cases", false, "run no fixed cases")
 	flag.Parse()
@@ -60,21 +60,15 @@ func main() {
 }
 
 // serve returns the given address, or starts a server and returns its address.
-func serve(name, addr, command, scratch string) (string, *launch.Server, error) {
+func serve(name, addr, command, scratch string) (string, *launch.Member, error) {
 	if addr != "" {
 		return strings.TrimPrefix(addr, "http://"), nil, nil
 	}
 	if command == "" {
 		return "", nil, fmt.Errorf("neither -%s nor -%s-cmd is given", name, name)
 	}
-	if !strings.Contains(command, " ") {
-		command = launch.EtcdCommand(command)
-	}
-	server, err := launch.Start(command, filepath.Join(scratch, name), 30*time.Second)
-	if err != nil {
-		return "", nil, err
-	}
-	return server.Addr, server, nil
+	server, err := launch.Start(command, filepath.Join(scratch, name))
+	return server.Addr(), server, err
 }
 
 func run(o *options) (int, error) {
@@ -122,11 +116,11 @@ func isEtcd(e *endpoint) bool {
 	return err == nil && strings.Contains(string(body), "etcd_disk_backend_commit_duration_seconds")
 }
 
-func compareAll(o *options, ref, sub *endpoint, subServer *launch.Server) (int, error) {
+func compareAll(o *options, ref, sub *endpoint, subServer *launch.Member) (int, error) {
 	started := time.Now()
 	passed, failed, skipped, steps := 0, 0, 0, 0
 	dead := false // the subject has ended, so everything else fails
-	judge := func(name, rerun string, body func(*comparison)) {
+	judge := func(name, repeat string, body func(*comparison)) {
 		c := &comparison{ref: ref, sub: sub}
 		begun := time.Now()
 		err := c.run(body)
@@ -139,21 +133,15 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Server) (int, 
 			return
 		}
 		failed++
-		fmt.Printf("FAIL %s: %v\n", name, err)
+		fmt.Printf("FAIL %s\nrepeat: %s\n  %v\n", name, repeat, err)
 		if last := len(c.history) - 2; last >= 0 {
 			fmt.Printf("  the steps before:\n    %s\n", strings.Join(c.history[max(0, last-2):last+1], "\n    "))
 		}
-		fmt.Printf("  again: %s\n", rerun)
-		if subServer != nil {
-			select {
-			case <-subServer.Done():
-				fmt.Printf("  the subject has ended; its last words:\n%s\n", subServer.Output())
-				dead = true
-			default:
-			}
+		if subServer != nil && subServer.Crashed() {
+			fmt.Printf("  the subject has ended\n%s\n", subServer.Output())
+			dead = true
 		}
 	}
-	command := "go run ./etcd/diff -ref-cmd " + shown(o.refCmd, "ETCD") + " -subject-cmd " + shown(o.subjectCmd, "COMMAND")
 	if o.seed < 0 && !o.noCases {
 		only, err := regexp.Compile(o.only)
 		if err != nil {
@@ -175,7 +163,7 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Server) (int, 
 				fmt.Println("skip", named.name)
 				continue
 			}
-			judge("case "+named.name, fmt.Sprintf("%s -only '^%s$'", command, named.name), named.body)
+			judge("case "+named.name, fmt.Sprintf("-only '^%s$'", named.name), named.body)
 		}
 	}
 	if o.only == "" {
@@ -184,11 +172,12 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Server) (int, 
 			first, last = uint64(o.seed), uint64(o.seed)
 		}
 		for seed := first; seed <= last && failed < o.failuresMax && !dead; seed++ {
-			if time.Since(started) > o.budget {
+			if o.budget > 0 && time.Since(started) > o.budget {
+				skipped += int(last - seed + 1)
 				fmt.Printf("the time of %v is over: %d of %d programs ran\n", o.budget, seed-first, o.seeds)
 				break
 			}
-			judge(fmt.Sprintf("seed %d", seed), fmt.Sprintf("%s -seed %d -ops %d", command, seed, o.ops), program(seed, o.ops))
+			judge(fmt.Sprintf("seed %d", seed), fmt.Sprintf("-seed %d -ops %d", seed, o.ops), program(seed, o.ops))
 		}
 	}
 	fmt.Printf("%d steps compared in %v\n", steps, time.Since(started).Round(time.Millisecond))
@@ -201,11 +190,4 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Server) (int, 
 		return 1, nil
 	}
 	return 0, nil
-}
-
-func shown(command, otherwise string) string {
-	if command == "" {
-		return otherwise
-	}
-	return "'" + command + "'"
 }

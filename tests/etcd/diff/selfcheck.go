@@ -115,9 +115,6 @@ func selfcheck(ref, sub *endpoint) (int, error) {
 	passed, failed := 0, 0
 	for i, s := range spoilers() {
 		sub.tamper, sub.tamperHTTP = s.grpc, s.http
-		if sub.tamper == nil {
-			sub.tamper = func(proto.Message) {}
-		}
 		err := (&comparison{ref: ref, sub: sub}).run(s.body)
 		if (err != nil) == (i > 0) {
 			passed++
@@ -125,7 +122,7 @@ func selfcheck(ref, sub *endpoint) (int, error) {
 			continue
 		}
 		failed++
-		fmt.Printf("FAIL %s: noticed=%v %v\n", s.name, err != nil, err)
+		fmt.Printf("FAIL %s\nrepeat: -selfcheck\n  noticed=%v %v\n", s.name, err != nil, err)
 	}
 	fmt.Fprintf(os.Stdout, "%d passed, %d failed\n", passed, failed)
 	if failed > 0 {

@@ -36,7 +36,7 @@ import (
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 const (
@@ -45,7 +45,6 @@ const (
 	hotWriters    = 2 // each
 	pairWriters   = 2
 	lockers       = 3
-	callLimit     = 3 * time.Second
 )
 
 type options struct {
@@ -64,7 +63,7 @@ func main() {
 	flag.IntVar(&o.rounds, "rounds", 50, "kills")
 	flag.Uint64Var(&o.seed, "seed", uint64(time.Now().UnixNano()), "seed of the moments at which the server is killed")
 	flag.DurationVar(&o.load, "load", time.Second, "longest load before a kill")
-	flag.DurationVar(&o.budget, "budget", 170*time.Second, "start no further round after this time")
+	flag.DurationVar(&o.budget, "budget", 0, "skip the rounds that would start after this time; 0: no limit")
 	flag.StringVar(&o.dir, "dir", "", "parent of the data folder; kept after a failure")
 	flag.BoolVar(&o.check, "selfcheck", false, "prove that the loop can fail: bring back an older copy of the folder in round 3, which must be noticed")
 	flag.Parse()
@@ -80,29 +79,21 @@ func run(o *options) (int, error) {
 	if o.command == "" {
 		return 2, errors.New("-cmd or SUBJECT_CMD must say how to start the server")
 	}
-	if !strings.Contains(o.command, " ") {
-		o.command = launch.EtcdCommand(o.command)
-	}
 	scratch, err := os.MkdirTemp(o.dir, "killloop")
 	if err != nil {
 		return 2, err
 	}
-	port, err := launch.FreePort()
-	if err != nil {
-		return 2, err
-	}
-	peer, err := launch.FreePort()
-	if err != nil {
-		return 2, err
-	}
-	l := &loop{o: o, rng: rand.New(rand.NewPCG(o.seed, 1)), dir: filepath.Join(scratch, "data"), port: port, peer: peer, book: newBook()}
+	l := &loop{o: o, rng: rand.New(rand.NewPCG(o.seed, 1)), dir: filepath.Join(scratch, "data"), book: newBook()}
+	l.server = launch.New(o.command, l.dir, 1)[0]
+	// The client still reconnects for a moment after a kill, and must not reach another server.
+	l.server.Port = launch.Reserve()
 	fmt.Printf("seed %d\n", o.seed)
 	passed, failed := 0, 0
 	started := time.Now()
 	for round := 1; round <= o.rounds; round++ {
-		if time.Since(started) > o.budget {
-			fmt.Printf("the time of %v is over: %d of %d rounds ran\n", o.budget, round-1, o.rounds)
-			break
+		if o.budget > 0 && time.Since(started) > o.budget {
+			fmt.Printf("the time of %v is over: %d rounds are skipped\n", o.budget, o.rounds-round)
+			o.rounds = round
 		}
 		problems := l.round(round)
 		if o.check && len(problems) == 0 {
@@ -115,7 +106,7 @@ func run(o *options) (int, error) {
 			continue
 		}
 		failed++
-		fmt.Printf("FAIL round %d:\n", round)
+		fmt.Printf("FAIL round %d\nrepeat: -seed %d -rounds %[1]d\n", round, o.seed)
 		for i, problem := range problems {
 			if i == 20 {
 				fmt.Printf("  and %d more\n", len(problems)-i)
@@ -126,7 +117,7 @@ func run(o *options) (int, error) {
 		fmt.Printf("  data folder: %s\n", l.dir)
 		break // problems after a lost write only repeat it
 	}
-	l.stop()
+	l.server.Kill()
 	b := l.book
 	fmt.Printf("%d writes acknowledged, %d with unknown outcome, %d lock grants, %d leases, %d kills while starting, %v\n",
 		b.acked, b.unknown, b.grants, len(b.leases), l.earlyKills, time.Since(started).Round(time.Millisecond))
@@ -145,63 +136,40 @@ type loop struct {
 	o          *options
 	rng        *rand.Rand
 	dir        string
-	port, peer int
-	server     *launch.Server
-	client     *clientv3.Client
+	server     *launch.Member
 	book       *book
 	earlyKills int
 }
 
-func (l *loop) stop() {
-	if l.client != nil {
-		l.client.Close()
-	}
-	if l.server != nil {
-		l.server.Kill()
-	}
-}
-
-// spawn starts the server on the folder. Every fourth time, it first kills it during the start.
-func (l *loop) spawn() error {
+// restart starts the server on its data, and returns a client. Every fourth time, it first kills
+// the server at a random moment of its start.
+func (l *loop) restart() (*clientv3.Client, error) {
 	for l.rng.IntN(4) == 0 {
-		server, err := launch.Spawn(l.o.command, l.dir, l.port, l.peer)
-		if err != nil {
-			return err
+		if err := l.server.Spawn(); err != nil {
+			return nil, err
 		}
 		time.Sleep(time.Duration(l.rng.IntN(250)) * time.Millisecond)
-		select {
-		case <-server.Done():
-			return fmt.Errorf("the server ended by itself while starting:\n%s", server.Output())
-		default:
+		if l.server.Kill(); l.server.Crashed() {
+			return nil, fmt.Errorf("the server ended by itself while starting:\n%s", l.server.Output())
 		}
-		server.Kill()
 		l.earlyKills++
 	}
-	server, err := launch.Spawn(l.o.command, l.dir, l.port, l.peer)
-	if err != nil {
-		return err
+	if err := l.server.Cluster.Start(); err != nil {
+		return nil, err
 	}
-	l.server = server
-	if err := server.WaitReady(20 * time.Second); err != nil {
-		server.Kill()
-		return err
-	}
-	return nil
+	return clientv3.New(clientv3.Config{Endpoints: []string{l.server.Addr()}, DialTimeout: launch.Timeout, Logger: zap.NewNop()})
 }
 
 func (l *loop) round(round int) []string {
-	if err := l.spawn(); err != nil {
+	client, err := l.restart()
+	if err != nil {
 		return []string{"start: " + err.Error()}
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{l.server.Addr}, DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
-	if err != nil {
-		return []string{"client: " + err.Error()}
-	}
-	l.client = client
 	defer client.Close()
 	if problems := l.book.verify(client); len(problems) > 0 {
 		return problems
 	}
+	ackedBefore, grantsBefore := l.book.acked, l.book.grants
 	ctx, cancel := context.WithCancel(context.Background())
 	var group sync.WaitGroup
 	for i := range uniqueWriters {
@@ -214,27 +182,40 @@ func (l *loop) round(round int) []string {
 		group.Go(func() { l.book.writePairs(ctx, client, i) })
 	}
 	for i := range lockers {
-		group.Go(func() { l.book.lockAndCount(ctx, client, fmt.Sprintf("r%d-%d", round, i)) })
+		group.Go(func() {
+			// On a busy machine, a short session may expire. Then the locker begins another one.
+			for ctx.Err() == nil {
+				l.book.lockAndCount(ctx, client, fmt.Sprintf("r%d-%d", round, i))
+			}
+		})
 	}
 	group.Go(func() { l.book.holdLease(ctx, client, round) })
 	load := 100*time.Millisecond + time.Duration(l.rng.Int64N(int64(l.o.load)))
-	if round%5 == 0 {
-		load += 2500 * time.Millisecond // long enough for locks of killed holders to expire and be granted again
-	}
+	// Even on a slow machine, each kill must have acknowledged writes to lose. Every fifth round
+	// also lasts until the locks of killed holders have expired, and the lock is granted again.
+	err = l.server.Await(func() error {
+		l.book.mu.Lock()
+		defer l.book.mu.Unlock()
+		if l.book.acked == ackedBefore {
+			return errors.New("no write was acknowledged")
+		}
+		if round%5 == 0 && l.book.grants == grantsBefore {
+			return errors.New("the lock was not granted again")
+		}
+		return nil
+	})
 	time.Sleep(load)
-	select {
-	case <-l.server.Done():
-		cancel()
-		client.Close()
-		group.Wait()
-		return []string{"the server ended by itself:\n" + l.server.Output()}
-	default:
-	}
 	l.server.Kill()
 	cancel()
 	// After a cancelled Lock, the cleanup of the recipe waits for a server until the client is closed.
 	client.Close()
 	group.Wait()
+	if l.server.Crashed() {
+		return []string{"the server ended by itself:\n" + l.server.Output()}
+	}
+	if err != nil {
+		return []string{err.Error()}
+	}
 	if problems := l.book.takeProblems(); len(problems) > 0 {
 		return problems
 	}
@@ -261,12 +242,9 @@ func (l *loop) sabotage(round int) error {
 }
 
 func (l *loop) last() []string {
-	if err := l.spawn(); err != nil {
-		return []string{"start: " + err.Error()}
-	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{l.server.Addr}, DialTimeout: 10 * time.Second, Logger: zap.NewNop()})
+	client, err := l.restart()
 	if err != nil {
-		return []string{"client: " + err.Error()}
+		return []string{"start: " + err.Error()}
 	}
 	defer client.Close()
 	return l.book.verify(client)
@@ -341,7 +319,7 @@ func refused(err error) bool {
 }
 
 func bounded(ctx context.Context) (context.Context, context.CancelFunc) {
-	return context.WithTimeout(ctx, callLimit)
+	return context.WithTimeout(ctx, launch.Timeout)
 }
 
 func (b *book) writeUnique(ctx context.Context, client *clientv3.Client, round, writer int) {
@@ -462,6 +440,9 @@ func (b *book) lockAndCount(ctx context.Context, client *clientv3.Client, owner 
 		if err != nil {
 			return
 		}
+		b.mu.Lock()
+		known := b.counter
+		b.mu.Unlock()
 		call, cancel := bounded(ctx)
 		got, err := client.Get(call, register)
 		cancel()
@@ -474,15 +455,17 @@ func (b *book) lockAndCount(ctx context.Context, client *clientv3.Client, owner 
 		resp, err := client.Txn(call).If(mutex.IsOwner()).Then(clientv3.OpPut(register, value)).Commit()
 		cancel()
 		b.mu.Lock()
-		if previous > token {
-			b.problem("K5: the owner with token %d read a register written under the later token %d", token, previous)
-		}
 		b.readRegister(count, previous)
 		switch {
 		case err == nil && resp.Succeeded:
 			b.acked++
 			b.grants++
-			if count+1 <= b.counter {
+			// Only the success proves that this client was still the owner when it read: its
+			// lease may have expired at any time.
+			if previous > token {
+				b.problem("K5: the owner with token %d read a register written under the later token %d", token, previous)
+			}
+			if count+1 <= known {
 				b.problem("K5: count %d was given twice, now to %s", count+1, owner)
 			}
 			b.readRegister(count+1, token)
@@ -550,7 +533,7 @@ func (b *book) holdLease(ctx context.Context, client *clientv3.Client, round int
 
 // verify reads everything at one revision after a restart, and compares it with the book.
 func (b *book) verify(client *clientv3.Client) []string {
-	ctx, cancel := context.WithTimeout(context.Background(), 20*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	all, err := client.Get(ctx, "", clientv3.WithPrefix())
 	if err != nil {

@@ -22,6 +22,7 @@ import (
 	"regexp"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
@@ -30,7 +31,7 @@ import (
 	"go.uber.org/zap"
 	"google.golang.org/protobuf/proto"
 
-	"tenure.dev/tests/etcd/launch"
+	"tenure.dev/tests/launch"
 )
 
 var (
@@ -45,12 +46,12 @@ type test struct {
 }
 
 var tests = []test{
+	{"following-keeps-leases-and-revisions", inFollowing},
 	{"a-real-etcd-starts-from-our-snapshot", out},
 	{"an-empty-store-goes-out", outEmpty},
 	{"the-json-gateway-sends-the-same-file", gateway},
 	{"a-snapshot-file-comes-in", inFile},
 	{"a-live-etcd-comes-in", inLive},
-	{"following-keeps-leases-and-revisions", inFollowing},
 	{"a-cut-stream-leaves-no-file", cut},
 	{"a-file-that-is-not-whole-is-refused", unhashed},
 	{"there-and-back", thereAndBack},
@@ -78,22 +79,35 @@ func run(only string) int {
 	}
 	defer os.RemoveAll(scratch)
 	passed, failed := 0, 0
+	var (
+		mu    sync.Mutex
+		group sync.WaitGroup
+	)
+	// The first test mostly waits, so the others run beside it.
+	slots := make(chan struct{}, 3)
 	for _, t := range tests {
 		if !wanted.MatchString(t.name) {
 			continue
 		}
-		dir := filepath.Join(scratch, t.name)
-		err := os.MkdirAll(dir, 0o755)
-		if err == nil {
-			err = t.run(dir)
-		}
-		if err != nil {
+		slots <- struct{}{}
+		group.Go(func() {
+			dir := filepath.Join(scratch, t.name)
+			err := os.MkdirAll(dir, 0o755)
+			if err == nil {
+				err = t.run(dir)
+			}
+			<-slots
+			mu.Lock()
+			defer mu.Unlock()
+			if err == nil {
+				passed++
+				return
+			}
 			failed++
-			fmt.Printf("FAIL %s: %v\n", t.name, err)
-			continue
-		}
-		passed++
+			fmt.Printf("FAIL %s\nrepeat: -only '^%[1]s$'\n  %v\n", t.name, err)
+		})
 	}
+	group.Wait()
 	fmt.Printf("%d passed, %d failed\n", passed, failed)
 	if failed > 0 || passed == 0 {
 		return 1
@@ -113,7 +127,7 @@ func out(dir string) error {
 		return err
 	}
 	// The last change is not a change of a key: the revision must not go back.
-	if _, err := command(tenure, "--endpoints", ours.Addr, "counter", "add", "c", "1"); err != nil {
+	if _, err := command(tenure, "--endpoints", ours.Addr(), "counter", "add", "c", "1"); err != nil {
 		return err
 	}
 	return moveOut(dir, ours)
@@ -134,7 +148,7 @@ func moveOut(dir string, ours *server) error {
 		return err
 	}
 	db := filepath.Join(dir, "db")
-	if _, err := command(etcdctl, "--endpoints", ours.Addr, "snapshot", "save", db); err != nil {
+	if _, err := command(etcdctl, "--endpoints", ours.Addr(), "snapshot", "save", db); err != nil {
 		return err
 	}
 	said, err := command(etcdutl, "snapshot", "status", db, "-w", "json")
@@ -168,7 +182,7 @@ func gateway(dir string) error {
 	if err := fill(ours.client); err != nil {
 		return err
 	}
-	answer, err := http.Post("http://"+ours.Addr+"/v3/maintenance/snapshot", "application/json", strings.NewReader("{}"))
+	answer, err := http.Post("http://"+ours.Addr()+"/v3/maintenance/snapshot", "application/json", strings.NewReader("{}"))
 	if err != nil {
 		return err
 	}
@@ -207,18 +221,18 @@ func gateway(dir string) error {
 func inFile(dir string) error {
 	return moveIn(dir, func(theirs *server) ([]string, error) {
 		db := filepath.Join(dir, "db")
-		_, err := command(etcdctl, "--endpoints", theirs.Addr, "snapshot", "save", db)
+		_, err := command(etcdctl, "--endpoints", theirs.Addr(), "snapshot", "save", db)
 		return []string{db}, err
 	})
 }
 
 func inLive(dir string) error {
-	return moveIn(dir, func(theirs *server) ([]string, error) { return []string{"http://" + theirs.Addr}, nil })
+	return moveIn(dir, func(theirs *server) ([]string, error) { return []string{"http://" + theirs.Addr()}, nil })
 }
 
 // moveIn fills a real etcd, copies its state, and compares the subject that starts from the copy.
 func moveIn(dir string, source func(*server) ([]string, error)) error {
-	theirs, err := start(launch.EtcdCommand(etcd), filepath.Join(dir, "theirs"))
+	theirs, err := start(etcd, filepath.Join(dir, "theirs"))
 	if err != nil {
 		return err
 	}
@@ -246,10 +260,10 @@ func moveIn(dir string, source func(*server) ([]string, error)) error {
 	return same(want, ours.client)
 }
 
-// inFollowing copies an etcd that continues to run. Its short lease is renewed for much longer than
-// its TTL, and must be complete in the copy.
+// inFollowing copies an etcd that continues to run. Its short lease is renewed for longer than its
+// TTL, and must be complete in the copy.
 func inFollowing(dir string) error {
-	theirs, err := start(launch.EtcdCommand(etcd), filepath.Join(dir, "theirs"))
+	theirs, err := start(etcd, filepath.Join(dir, "theirs"))
 	if err != nil {
 		return err
 	}
@@ -257,19 +271,17 @@ func inFollowing(dir string) error {
 	if err := fill(theirs.client); err != nil {
 		return err
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), 5*launch.Timeout)
 	defer cancel()
-	short, err := theirs.client.Grant(ctx, 3)
+	const ttl = 9
+	short, err := theirs.client.Grant(ctx, ttl)
 	if err != nil {
 		return err
 	}
-	renewed, stopRenewing := context.WithCancel(ctx)
-	answers, err := theirs.client.KeepAlive(renewed, short.ID)
+	answers, err := theirs.client.KeepAlive(ctx, short.ID)
 	if err != nil {
-		stopRenewing()
 		return err
 	}
-	defer stopRenewing()
 	go func() {
 		for range answers {
 		}
@@ -278,18 +290,31 @@ func inFollowing(dir string) error {
 		return err
 	}
 	copied := filepath.Join(dir, "copy")
-	follower := exec.Command(tenure, "migrate", "from-etcd", theirs.Addr, "--follow", "--data-dir", copied, "--name", "n0")
+	follower := exec.CommandContext(ctx, tenure, "migrate", "from-etcd", theirs.Addr(), "--follow", "--data-dir", copied, "--name", "n0")
 	var said bytes.Buffer
 	follower.Stdout, follower.Stderr = &said, &said
 	if err := follower.Start(); err != nil {
 		return err
 	}
-	ended := make(chan error, 1)
-	go func() { ended <- follower.Wait() }()
-	for end := time.Now().Add(7 * time.Second); time.Now().Before(end); time.Sleep(50 * time.Millisecond) {
-		if err := change(theirs.client, fmt.Sprint(time.Now().UnixNano()%9)); err != nil {
+	if err := theirs.AwaitWatchers(1); err != nil {
+		return err
+	}
+	// A lease that is not renewed shows when the TTL has passed.
+	canary, err := theirs.client.Grant(ctx, ttl)
+	if err != nil {
+		return err
+	}
+	for i := 0; ; i++ {
+		if err := change(theirs.client, fmt.Sprint(i%9)); err != nil {
 			return err
 		}
+		if leases, err := theirs.client.Leases(ctx); err != nil {
+			return err
+		} else if !slices.Contains(leases.Leases, clientv3.LeaseStatus{ID: canary.ID}) {
+			break
+		}
+		// Every revision is compared later, so do not create too many.
+		time.Sleep(200 * time.Millisecond)
 	}
 	// Watches do not report changes of users.
 	if _, err := theirs.client.UserAdd(ctx, "late", "secret"); err != nil {
@@ -299,13 +324,7 @@ func inFollowing(dir string) error {
 		return err
 	}
 	_ = follower.Process.Signal(os.Interrupt)
-	select {
-	case err = <-ended:
-	case <-time.After(40 * time.Second):
-		_ = follower.Process.Kill()
-		err = errors.New("it does not end")
-	}
-	if err != nil {
+	if err := follower.Wait(); err != nil {
 		return fmt.Errorf("%w: %s", err, &said)
 	}
 	want, err := stateOf(theirs.client)
@@ -329,7 +348,7 @@ func inFollowing(dir string) error {
 
 // cut ends the connection after nine tenths of a snapshot.
 func cut(dir string) error {
-	theirs, err := start(launch.EtcdCommand(etcd), filepath.Join(dir, "theirs"))
+	theirs, err := start(etcd, filepath.Join(dir, "theirs"))
 	if err != nil {
 		return err
 	}
@@ -338,14 +357,14 @@ func cut(dir string) error {
 		return err
 	}
 	db := filepath.Join(dir, "db")
-	if _, err := command(tenure, "--endpoints", theirs.Addr, "snapshot", "save", "--format", "etcd", db); err != nil {
+	if _, err := command(tenure, "--endpoints", theirs.Addr(), "snapshot", "save", "--format", "etcd", db); err != nil {
 		return err
 	}
 	whole, err := os.Stat(db)
 	if err != nil {
 		return err
 	}
-	near, err := throttled(theirs.Addr, whole.Size()*9/10)
+	near, err := throttled(theirs.Addr(), whole.Size()*9/10)
 	if err != nil {
 		return err
 	}
@@ -395,7 +414,7 @@ func throttled(to string, limit int64) (net.Listener, error) {
 }
 
 func unhashed(dir string) error {
-	theirs, err := start(launch.EtcdCommand(etcd), filepath.Join(dir, "theirs"))
+	theirs, err := start(etcd, filepath.Join(dir, "theirs"))
 	if err != nil {
 		return err
 	}
@@ -404,7 +423,7 @@ func unhashed(dir string) error {
 		return err
 	}
 	db := filepath.Join(dir, "db")
-	if _, err := command(etcdctl, "--endpoints", theirs.Addr, "snapshot", "save", db); err != nil {
+	if _, err := command(etcdctl, "--endpoints", theirs.Addr(), "snapshot", "save", db); err != nil {
 		return err
 	}
 	whole, err := os.ReadFile(db)
@@ -436,7 +455,7 @@ func unhashed(dir string) error {
 }
 
 func thereAndBack(dir string) error {
-	theirs, err := start(launch.EtcdCommand(etcd), filepath.Join(dir, "theirs"))
+	theirs, err := start(etcd, filepath.Join(dir, "theirs"))
 	if err != nil {
 		return err
 	}
@@ -445,7 +464,7 @@ func thereAndBack(dir string) error {
 		return err
 	}
 	copied := filepath.Join(dir, "copy")
-	if _, err := command(tenure, "migrate", "from-etcd", "http://"+theirs.Addr, "--data-dir", copied, "--name", "n0"); err != nil {
+	if _, err := command(tenure, "migrate", "from-etcd", "http://"+theirs.Addr(), "--data-dir", copied, "--name", "n0"); err != nil {
 		return err
 	}
 	ours, err := start(subject+" --name n0", copied)
@@ -461,7 +480,7 @@ func thereAndBack(dir string) error {
 
 // server is a running server with a client.
 type server struct {
-	*launch.Server
+	*launch.Member
 	client *clientv3.Client
 }
 
@@ -470,52 +489,37 @@ func (s *server) stop() {
 	s.Kill()
 }
 
-func start(template, dir string) (*server, error) {
-	started, err := launch.Start(template, dir, 30*time.Second)
-	return connected(started, err)
-}
+func start(command, dir string) (*server, error) { return connect(launch.New(command, dir, 1)) }
 
-func connected(started *launch.Server, err error) (*server, error) {
-	if err != nil {
+// connect starts a lone member, and connects to it.
+func connect(lone launch.Cluster) (*server, error) {
+	if err := lone.Start(); err != nil {
 		return nil, err
 	}
-	client, err := clientv3.New(clientv3.Config{Endpoints: []string{started.Addr}, Logger: zap.NewNop(), DialTimeout: 5 * time.Second})
+	client, err := clientv3.New(clientv3.Config{Endpoints: []string{lone[0].Addr()}, Logger: zap.NewNop(), DialTimeout: launch.Timeout})
 	if err != nil {
-		started.Kill()
+		lone.Kill()
 		return nil, err
 	}
-	return &server{started, client}, nil
+	return &server{lone[0], client}, nil
 }
 
 // restore creates a folder with etcdutl and starts the real etcd in it.
 func restore(dir, db string) (*server, error) {
-	port, err := launch.FreePort()
-	if err != nil {
+	lone := launch.New(etcd, filepath.Join(dir, "restored"), 1)
+	url := fmt.Sprintf("http://127.0.0.1:%d", lone[0].Peer)
+	if _, err := command(etcdutl, "snapshot", "restore", db, "--name", "default", "--data-dir", lone[0].Dir, "--initial-cluster", "default="+url, "--initial-advertise-peer-urls", url); err != nil {
 		return nil, err
 	}
-	peer, err := launch.FreePort()
-	if err != nil {
-		return nil, err
-	}
-	data, url := filepath.Join(dir, "restored"), fmt.Sprintf("http://127.0.0.1:%d", peer)
-	if _, err := command(etcdutl, "snapshot", "restore", db, "--name", "default", "--data-dir", data, "--initial-cluster", "default="+url, "--initial-advertise-peer-urls", url); err != nil {
-		return nil, err
-	}
-	started, err := launch.Spawn(launch.EtcdCommand(etcd), data, port, peer)
-	if err == nil {
-		if err = started.WaitReady(30 * time.Second); err != nil {
-			started.Kill()
-		}
-	}
-	return connected(started, err)
+	return connect(lone)
 }
 
 func command(name string, args ...string) (string, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	cmd := exec.CommandContext(ctx, name, args...)
 	var stderr bytes.Buffer
-	cmd.Stderr = &stderr
+	cmd.Stderr, cmd.Env = &stderr, append(os.Environ(), "ETCDCTL_DIAL_TIMEOUT=1m")
 	said, err := cmd.Output()
 	if err != nil {
 		return "", fmt.Errorf("%s %s: %w\n%s%s", filepath.Base(name), strings.Join(args, " "), err, said, &stderr)
@@ -525,7 +529,7 @@ func command(name string, args ...string) (string, error) {
 
 // fill creates a state with everything that a snapshot must contain.
 func fill(client *clientv3.Client) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	for _, id := range []clientv3.LeaseID{7, 1 << 60, -5} {
 		if _, err := clientv3.RetryLeaseClient(client).LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: int64(id), TTL: 3600}); err != nil {
@@ -576,7 +580,7 @@ func addUser(ctx context.Context, client *clientv3.Client) error {
 
 // change writes, overwrites and deletes keys, and attaches them to leases or detaches them.
 func change(client *clientv3.Client, name string) error {
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	_, err := client.Txn(ctx).Then(
 		clientv3.OpPut("a/"+name, "\x00\xff binary"), clientv3.OpPut("b/"+name, ""), clientv3.OpDelete("c/"+name),
@@ -600,7 +604,7 @@ type state struct {
 }
 
 func stateOf(client *clientv3.Client) (*state, error) {
-	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	now, err := client.Get(ctx, "\x00", clientv3.WithFromKey())
 	if err != nil {
@@ -698,7 +702,7 @@ func same(want *state, client *clientv3.Client) error {
 			return fmt.Errorf("line %d of %d and %d differs:\n  %s\n  %s", i, len(want.Lines), len(got.Lines), at(want.Lines, i), at(got.Lines, i))
 		}
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	put, err := client.Put(ctx, "next", "v")
 	if err != nil {
@@ -725,7 +729,7 @@ func logIn(ctx context.Context, client *clientv3.Client) error {
 	if err != nil {
 		return err
 	}
-	ann, err := clientv3.New(clientv3.Config{Endpoints: client.Endpoints(), Username: "ann", Password: "secret", Logger: zap.NewNop(), DialTimeout: 5 * time.Second})
+	ann, err := clientv3.New(clientv3.Config{Endpoints: client.Endpoints(), Username: "ann", Password: "secret", Logger: zap.NewNop(), DialTimeout: launch.Timeout})
 	if err != nil {
 		return fmt.Errorf("ann cannot log in: %w", err)
 	}

@@ -15,7 +15,7 @@ fn endpoints() -> Vec<String> {
 }
 
 async fn connect_as(user: Option<(&str, &str)>, endpoints: &[String]) -> Result<Client> {
-    let mut options = ConnectOptions::new().with_require_leader(true).with_timeout(Duration::from_secs(30));
+    let mut options = ConnectOptions::new().with_require_leader(true).with_timeout(Duration::from_secs(60));
     if let Some(authority) = variable("ETCDCTL_CACERT") {
         let file = |name| std::fs::read(variable(name).expect("the certificate and its key are set"));
         let own = Identity::from_pem(file("ETCDCTL_CERT")?, file("ETCDCTL_KEY")?);
