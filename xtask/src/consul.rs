@@ -1,78 +1,64 @@
 //! Runs clients and applications of Consul, unmodified, on members of Tenure.
 
-use crate::run::{Outcome, Runner, Tally, root};
-use crate::tools::{self, build_go, built};
+use crate::clients::with_member;
+use crate::needs::{DIG, GO, HAPROXY, JAVA, NODE, POSTGRESQL, PYTHON};
+use crate::run::{Result, Runner};
+use crate::suite::{Suite, suite};
+use crate::tools::{self, build_go};
 
-/// `member` is the server. This part needs neither the real Consul nor an application.
-pub(crate) fn sample(tally: &mut Tally, member: &str) {
-    basics(tally, &beside(member));
-}
-
-pub(crate) fn proof(tally: &mut Tally, member: &str) {
-    let consul = built("consul");
-    let beside = beside(member).with("CONSUL", &consul);
-    basics(tally, &beside.clone().with("SLOW", "1"));
-    tally.step("Lock and Semaphore while leaders and holders are killed", |_| {
-        pytest(&beside, &["-n", "3", "test_locks.py"])
+const GO_CLIENT: Suite =
+    suite("consul/go", &[PYTHON, GO], "", |t, args| beside(t)?.run("python3", "go_client.py", args));
+pub(crate) const PROMISES: Suite =
+    suite("consul/promises", &[PYTHON], "-n 8 test_promises.py test_python_consul.py", |t, args| {
+        pytest(&beside(t)?, args)
     });
-    tally.step("the tests of py-consul", |t| {
-        let Some(tools) = tools::py_consul(t) else { return missing() };
-        let tests = format!("{tools}/source/tests");
+
+/// These need neither the real Consul nor an application.
+pub(crate) const TESTS: &[Suite] = &[GO_CLIENT, PROMISES];
+
+pub(crate) const PROOFS: &[Suite] = &[
+    GO_CLIENT.with_environment(&[("SLOW", "1")]),
+    PROMISES.with_environment(&[("SLOW", "1")]),
+    suite("consul/locks", &[PYTHON, GO], "-n 3 test_locks.py", |t, args| pytest(&beside(t)?, args)),
+    suite("consul/py-consul", &[PYTHON], "", |t, _| {
+        let (pytest, source) = tools::py_consul(t)?;
+        let tests = format!("{source}/tests");
         let flags = "-q -n 3 --reruns=3 --disable-warnings -p no:cacheprovider -p py_consul_plugin -o addopts=";
-        let args: Vec<&str> = flags.split(' ').chain(["--confcutdir", &tests, &tests]).collect();
-        beside.clone().with("PYTHONPATH", ".").command(&format!("{tools}/bin/pytest"), &args)
-    });
-    tally.step("the client for Node", |t| {
-        tools::node_modules(t, "tests/consul/node", "consul").and(|| pytest(&beside, &["test_node.py"]))
-    });
-    tally.step("dig and HAProxy", |t| {
-        tools::debian(t, "dig", "bind9-dnsutils")
-            .and(|| tools::debian(t, "haproxy", "haproxy"))
-            .and(|| pytest(&beside, &["test_dns.py"]))
-    });
-    let mut application = |name, variable, install: fn(&Runner) -> Option<String>, file| {
-        tally.step(name, |t| match install(t) {
-            Some(path) => pytest(&beside.clone().with(variable, &path), &[file]),
-            None => missing(),
-        });
-    };
-    application("consul-template", "CONSUL_TEMPLATE", tools::consul_template, "test_template.py");
-    application("Patroni", "PATRONI", tools::patroni_consul, "test_patroni.py");
-    application("Spring Boot", "JARS", |t| tools::jars(t, "consul-spring", "tests/consul/spring"), "test_spring.py");
+        beside(t)?.with("PYTHONPATH", ".").run(&pytest, flags, &["--confcutdir", &tests, &tests])
+    }),
+    suite("consul/node", &[PYTHON, NODE], "test_node.py", |t, args| {
+        tools::node_modules(t, "tests/consul/node")?;
+        pytest(&beside(t)?, args)
+    }),
+    suite("consul/dns", &[PYTHON, DIG, HAPROXY], "test_dns.py", |t, args| pytest(&beside(t)?, args)),
+    suite("consul/template", &[PYTHON, GO], "test_template.py", |t, args| {
+        pytest(&beside(t)?.with("CONSUL_TEMPLATE", &tools::consul_template(t)?), args)
+    }),
+    suite("consul/patroni", &[PYTHON, GO, POSTGRESQL], "test_patroni.py", |t, args| {
+        pytest(&beside(t)?.with("PATRONI", &tools::patroni_consul(t)?), args)
+    }),
+    suite("consul/spring", &[PYTHON, JAVA], "test_spring.py", |t, args| {
+        pytest(&beside(t)?.with("JARS", &tools::jars(t, "consul-spring", "tests/consul/spring")?), args)
+    }),
+    suite("consul/command", &[PYTHON, GO], "test_command.py", |t, args| pytest(&with_consul(t)?, args)),
+    suite("consul/diff", &[PYTHON, GO], "--seeds 200", |t, args| {
+        with_consul(t)?.run("python3", "differential.py", args)
+    }),
+    suite("consul/move", &[PYTHON, GO], "", |t, args| with_consul(t)?.run("python3", "move.py", args)),
+    suite("consul/load", &[GO], "", |t, args| {
+        with_consul(t)?.with("TENURE", &tools::release(t, "tenure")?).run("go", "run -C load .", args)
+    }),
+];
 
-    let real = |t: &Runner| build_go(&t.in_folder("tests/consul/real"), "github.com/hashicorp/consul", "consul");
-    if !tally.quiet_step("build the real Consul", real) {
-        return;
-    }
-    tally.step("the consul command", |_| pytest(&beside, &["test_command.py"]));
-    tally.step("the same requests to Consul and to us", |_| {
-        beside.command("python3", &["differential.py", "--seeds", "200"])
-    });
-    tally.step("from Consul to us", |_| beside.command("python3", &["move.py"]));
-    if tally.quiet_step("release build", |t| t.cargo("build --release --bin tenure", &[])) {
-        let release = root().join("target/release/tenure").display().to_string();
-        tally.step("the same load on Consul and on us", |_| {
-            beside.with("TENURE", &release).command("go", &["run", "-C", "load", "."])
-        });
-    }
+fn pytest(t: &Runner, args: &[&str]) -> Result {
+    t.run(&tools::python_consul(t)?, "-q --disable-warnings", args)
 }
 
-fn basics(tally: &mut Tally, beside: &Runner) {
-    tally.step("the tests of Consul's client for Go", |_| beside.command("python3", &["go_client.py"]));
-    tally.step("what clients of Consul can rely on", |_| {
-        pytest(beside, &["-n", "8", "test_promises.py", "test_python_consul.py"])
-    });
+fn beside(t: &Runner) -> Result<Runner> {
+    with_member(t, "tests/consul")
 }
 
-fn pytest(t: &Runner, args: &[&str]) -> Outcome {
-    let Some(pytest) = tools::python_consul(&Runner::default()) else { return missing() };
-    t.command(&pytest, &[&["-q", "--disable-warnings"], args].concat())
-}
-
-fn beside(member: &str) -> Runner {
-    Runner::default().in_folder("tests/consul").with("TENURE", member)
-}
-
-fn missing() -> Outcome {
-    Outcome::failed("it could not be installed")
+/// For suites that also start the real Consul.
+fn with_consul(t: &Runner) -> Result<Runner> {
+    Ok(beside(t)?.with("CONSUL", &build_go(t, "tests/consul/real", "github.com/hashicorp/consul", "consul")?))
 }

@@ -4,7 +4,10 @@
 //! `packaging/build` creates the packages and `packaging/test` installs them. Both are separate
 //! programs, because Python's standard library has archives and checksums, and Rust's does not.
 
-use crate::run::{Outcome, Tally, root};
+use crate::needs::{GIT, IP, NODE, PYTHON, ROOT, SYSTEMD, XZ};
+use crate::run::{Result, Runner, path};
+use crate::suite::{Suite, suite};
+use crate::tools::ours;
 
 const TARGET: &str = "x86_64-unknown-linux-gnu";
 
@@ -15,30 +18,30 @@ const TARGET: &str = "x86_64-unknown-linux-gnu";
 const FLAGS: &str = "-C target-feature=+crt-static --cfg getrandom_backend=\"linux_getrandom\" \
                      -C force-unwind-tables=no -C link-arg=-Wl,-z,pack-relative-relocs";
 
+pub(crate) const DIST: Suite = suite("dist", &[PYTHON, XZ], "", make);
+
+/// Installs every package into an empty system, and tests it there. `--quick` skips the checks with
+/// tools of other projects.
+pub(crate) const PACKAGES: Suite =
+    suite("packages", &[PYTHON, NODE, GIT, IP, XZ, SYSTEMD, ROOT], "--quick", |t, args| {
+        let program = path("packaging/test");
+        match args {
+            [file] if !file.starts_with('-') => t.run(&program, "", args),
+            _ => t.run(&program, "", &[args, &[&ours(t, "tenure")?]].concat()),
+        }
+    });
+
 /// Creates the packages in `target/dist`, from an existing binary or a new one.
-pub(crate) fn make(tally: &mut Tally, rest: &[&str]) {
-    let built = root().join("target").join(TARGET).join("dist/tenure").display().to_string();
-    let binary = match rest {
+fn make(t: &Runner, args: &[&str]) -> Result {
+    let binary = match args {
         ["--binary", file] => (*file).to_owned(),
         [] => {
-            tally.step("the static binary", |t| {
-                // Without an explicit target, the flags would apply to procedural macros, which
-                // cannot be static.
-                let build = "build --profile dist --bin tenure --target";
-                t.clone().with("RUSTFLAGS", FLAGS).cargo(build, &[TARGET])
-            });
-            built
+            // Without an explicit target, the flags would apply to procedural macros, which cannot
+            // be static.
+            t.with("RUSTFLAGS", FLAGS).cargo("build --profile dist --bin tenure --target", &[TARGET])?;
+            path(&format!("target/{TARGET}/dist/tenure"))
         }
-        _ => return tally.step("packages", |_| Outcome::failed("usage: cargo xtask dist [--binary FILE]")),
+        _ => return Err("usage: cargo xtask dist [--binary FILE]".to_owned()),
     };
-    let program = root().join("packaging/build").display().to_string();
-    tally.step("packages", |t| t.command(&program, &[&binary, "target/dist"]));
-}
-
-/// Installs every package into an empty system, and tests it there. `quick` skips the checks with
-/// tools of other projects.
-pub(crate) fn test(tally: &mut Tally, binary: &str, quick: bool) {
-    let program = root().join("packaging/test").display().to_string();
-    let args = if quick { &["--quick", binary][..] } else { &[binary] };
-    tally.step("packages, each in an empty place", |t| t.command(&program, args));
+    t.run(&path("packaging/build"), "", &[&binary, "target/dist"])
 }

@@ -2,7 +2,7 @@
 //! wrapped, no file contains unwanted words, and few contain phrases that are hard to read.
 
 use crate::layers;
-use crate::run::Outcome;
+use crate::run::{Result, Runner};
 use std::collections::HashMap;
 use std::path::Path;
 use std::process::Command;
@@ -23,7 +23,7 @@ const PHRASES: &str = "told, tells, hears, whoever, nobody, somebody, everybody,
 const UNWANTED: [[&str; 2]; 6] =
     [["/wo", "rk/"], ["/ro", "ot/"], ["/fa", "rm/"], ["crates.", "io/api"], ["npm", "js.org"], ["bash_", "jobs"]];
 
-pub(crate) fn check(root: &Path) -> Outcome {
+pub(crate) fn check(t: &Runner, root: &Path) -> Result {
     let listed = Command::new("git").args(["ls-files", "-z"]).current_dir(root).output();
     let listed = listed.map(|git| String::from_utf8_lossy(&git.stdout).into_owned()).unwrap_or_default();
     let files: Vec<&str> = listed.split('\0').filter(|name| !name.is_empty() && !name.ends_with(".lock")).collect();
@@ -56,9 +56,10 @@ pub(crate) fn check(root: &Path) -> Outcome {
         complaints.push(format!("{count} unclear phrases, of {ALLOWED_PHRASES} allowed: write some of them plainly"));
     }
     for complaint in &complaints {
-        println!("{complaint}");
+        t.print(complaint);
+        t.results().remember(complaint);
     }
-    if complaints.is_empty() { Outcome::ok() } else { Outcome::failed(&format!("{} complaints", complaints.len())) }
+    if complaints.is_empty() { Ok(()) } else { Err(format!("{} complaints", complaints.len())) }
 }
 
 /// Whether people of this project write a file, and can reword it.

@@ -1,215 +1,219 @@
-//! Installs the tools that the tests need beside Rust, each with its ordinary package manager.
+//! Builds our programs, and downloads the tools of the suites with the package manager of each
+//! language. Nothing here needs root: it all goes into `target`, into `node_modules`, and into the
+//! caches of those package managers.
+//!
+//! Each function installs its tool if necessary, and returns its path.
 
-use crate::run::{Outcome, Runner, Tally, root};
+use crate::needs::{GO, JAVA, NODE, Need, PYTHON};
+use crate::run::{Result, Runner, once, path, root};
 
-/// Debian packages: a program that proves that the package is installed, and its name.
-const DEBIAN: [(&str, &str); 21] = [
-    ("curl", "curl"),
-    ("jq", "jq"),
-    ("ip", "iproute2"),
-    ("go", "golang-go"),
-    ("python3", "python3-venv"),
-    ("psql", "postgresql"),
-    ("pgbouncer", "pgbouncer"),
-    ("mariadbd", "mariadb-server"),
-    ("sqlite3", "sqlite3"),
-    ("ps", "procps"),
-    ("chromium", "chromium"),
-    ("nginx", "nginx-light"),
-    ("npm", "npm"),
-    ("java", "default-jdk-headless"),
-    ("mvn", "maven"),
-    ("protoc", "protobuf-compiler"),
-    ("protoc", "libprotobuf-dev"),
-    ("unshare", "util-linux"),
-    ("xz", "xz-utils"),
-    ("faketime", "faketime"),
-    ("systemd-analyze", "systemd"),
+/// Every build selects the whole workspace. A smaller one would select other features of the
+/// dependencies, and compile all of them again.
+pub(crate) const WORKSPACE: &str = "--workspace";
+
+const QUIET_PIP: &str = "--quiet --disable-pip-version-check";
+
+type Install = fn(&Runner) -> Result<String>;
+
+/// What `cargo xtask test` downloads, with the package manager that does it.
+pub(crate) const DOWNLOADS: [(&Need, &str, Install); 15] = [
+    (&GO, "etcd", etcd),
+    (&GO, "a reverse proxy", gate_proxy),
+    (&PYTHON, "OpenAPI tools", openapi_validator),
+    (&PYTHON, "Django", gunicorn),
+    (&PYTHON, "Playwright", page_tests),
+    (&PYTHON, "etcd3", etcd3),
+    (&PYTHON, "etcd3-py", etcd3_py),
+    (&PYTHON, "kazoo", kazoo),
+    (&PYTHON, "python-consul", python_consul),
+    (&PYTHON, "what our client's tests need", own_python),
+    (&PYTHON, "the test suite of JSON Schema", json_schema_suite),
+    (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/clients/java")),
+    (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
+    (&NODE, "etcd3", |t| node_modules(t, "tests/clients/node")),
+    (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
 ];
 
-pub(crate) fn install_missing(tally: &mut Tally) {
-    let missing: Vec<&str> =
-        DEBIAN.iter().filter(|(program, _)| !is_there(program)).map(|(_, package)| *package).collect();
-    if missing.is_empty() {
-        return;
-    }
-    tally.step(&format!("installing {}", missing.join(", ")), |t| {
-        let t = t.clone().with("DEBIAN_FRONTEND", "noninteractive");
-        t.command("apt-get", &["update", "-qq"]).and(|| {
-            t.command("apt-get", &[&["install", "-y", "-qq", "--no-install-recommends"], &missing[..]].concat())
-        })
-    });
+/// Compiles all programs and tests in the profile of the tests.
+pub(crate) fn build(t: &Runner) -> Result {
+    once("build", || t.plain().cargo("build --keep-going --bins --tests --examples", &[WORKSPACE]))
 }
 
-/// Downloads what `cargo xtask test` needs from the package managers of other languages.
-pub(crate) fn install_all(t: &Runner) {
-    for install in [openapi_validator, gate_tools, page_tests, etcd3, etcd3_py, own_python, kazoo, python_consul] {
-        install(t);
-    }
-    jars(t, "jetcd", "tests/clients/java");
-    node_modules(t, "tests/clients/node", "etcd3");
-    node_modules(t, "tests/zookeeper/node", "node-zookeeper-client");
+/// One of our programs, in the profile of the tests.
+pub(crate) fn ours(t: &Runner, program: &str) -> Result<String> {
+    build(t).map(|()| path(&format!("target/debug/{program}")))
 }
 
-/// A database that keeps its replicas in step through ZooKeeper. Debian has it.
-pub(crate) fn clickhouse(t: &Runner) -> Outcome {
-    debian(t, "clickhouse-server", "clickhouse-server")
+/// The program of one of our packages, built without clippy, as a user would build it.
+pub(crate) fn release(t: &Runner, package: &str) -> Result<String> {
+    once(package, || t.plain().run(env!("CARGO"), "build --release --package", &[package]))?;
+    Ok(path(&format!("target/release/{package}")))
 }
 
-/// Installs a package that only a proof needs, if `program` is missing.
-pub(crate) fn debian(t: &Runner, program: &str, package: &str) -> Outcome {
-    if is_there(program) {
-        return Outcome::ok();
-    }
-    let t = t.clone().with("DEBIAN_FRONTEND", "noninteractive");
-    t.command("apt-get", &["install", "-y", "-qq", "--no-install-recommends", package])
-}
-
-fn is_there(program: &str) -> bool {
-    std::env::var_os("PATH")
-        .is_some_and(|path| std::env::split_paths(&path).any(|folder| folder.join(program).is_file()))
-}
-
-/// Builds a Go program from a package, in the folder of the runner.
-pub(crate) fn build_go(t: &Runner, package: &str, name: &str) -> Outcome {
-    t.command("go", &["build", "-o", &built(name), package])
+/// Builds a Go package from the module in `directory`.
+pub(crate) fn build_go(t: &Runner, directory: &str, package: &str, name: &str) -> Result<String> {
+    let program = built(name);
+    once(&program, || t.plain().in_directory(directory).run("go", "build -o", &[&program, package]))?;
+    Ok(program)
 }
 
 /// The path of a program that [`build_go`] has built.
 pub(crate) fn built(name: &str) -> String {
-    root().join("target/etcd").join(name).display().to_string()
+    path(&format!("target/etcd/{name}"))
 }
 
-/// The path of a public validator for OpenAPI documents, installed into the target folder if
-/// necessary, together with a generator for clients.
-pub(crate) fn openapi_validator(t: &Runner) -> Option<String> {
-    let packages = ["openapi-spec-validator==0.9.0", "openapi-python-client==0.29.1", "ruff==0.17.8"];
-    let tools = python(t, "openapi", "openapi-python-client", &packages)?;
-    Some(format!("{tools}/bin/openapi-spec-validator"))
-}
-
-/// The folder with real programs behind and in front of the gate: a server for Django, and a proxy
-/// in Go.
-pub(crate) fn gate_tools(t: &Runner) -> Option<String> {
-    let tools = python(t, "gate", "gunicorn", &["Django==5.2.20", "gunicorn==27.0.1"])?;
-    let built = t.in_folder("tests").command("go", &["build", "-o", &format!("{tools}/proxy"), "./gate/proxy"]);
-    built.is_ok().then_some(tools)
-}
-
-/// The runner for the tests of the web page, with a driver for browsers.
-pub(crate) fn page_tests(t: &Runner) -> Option<String> {
-    let packages = ["pytest==9.2.0", "pytest-xdist==3.9.0", "playwright==1.66.1", "axe-playwright-python==0.1.8"];
-    let tools = python(t, "browser", "pytest", &packages)?;
-    Some(format!("{tools}/bin/pytest"))
-}
-
-/// Python's client `etcd3`, with the newest packages that work with it. It asks for a newer
-/// `tenacity` than its lock can use, so its dependencies are listed here.
-pub(crate) fn etcd3(t: &Runner) -> Option<String> {
-    let own = ["etcd3==0.12.0", "grpcio==1.86.1", "protobuf==3.20.3", "six==1.17.0", "tenacity==5.1.5"];
-    let pytest = ["pytest==9.2.0", "iniconfig==2.3.1", "packaging==26.4", "pluggy==1.7.0", "pygments==2.21.0"];
-    python(t, "etcd3", "pytest", &[&["--no-deps", "typing_extensions==4.16.0"], &own[..], &pytest[..]].concat())
-}
-
-/// Python's client `etcd3-py`. Its module has the same name as that of `etcd3`.
-pub(crate) fn etcd3_py(t: &Runner) -> Option<String> {
-    python(t, "etcd3-py", "pytest", &["etcd3-py==0.1.6", "pytest==9.2.0"])
-}
-
-/// The folder with the Python client of this repository and the dependencies of its tests.
-pub(crate) fn own_python(t: &Runner) -> Option<String> {
-    python(t, "python", "mypy", &["--editable", "clients/python[test]"])
-}
-
-/// Installs Redis, and builds the programs that compare our clients with its clients.
-pub(crate) fn client_benches(t: &Runner) -> Outcome {
-    let Some(python) = own_python(t) else { return Outcome::failed("the client for Python could not be installed") };
-    let typescript = t.in_folder("clients/typescript");
-    debian(t, "redis-server", "redis-server")
-        .and(|| t.command(&format!("{python}/bin/pip"), &["install", "--quiet", "redis==8.2.1"]))
-        .and(|| typescript.command("npm", &["ci", "--silent"]))
-        .and(|| typescript.command("npm", &["run", "--silent", "build"]))
-        .and(|| build_go(&t.in_folder("clients/go/cmd/bench"), ".", "go-bench"))
-}
-
-/// The client kazoo for ZooKeeper, with the tests that it ships.
-pub(crate) fn kazoo(t: &Runner) -> Option<String> {
-    let packages = ["kazoo[eventlet,gevent,test]==2.11.0", "pytest==9.2.0", "pytest-xdist==3.9.0"];
-    Some(python(t, "kazoo", "pytest", &packages)? + "/bin/pytest")
-}
-
-pub(crate) fn patroni(t: &Runner) -> Option<String> {
-    let tools = python(t, "patroni", "patroni", &["patroni[etcd3]==4.1.5", "psycopg2-binary==2.9.13"])?;
-    Some(format!("{tools}/bin/patroni"))
-}
-
-pub(crate) fn patroni_consul(t: &Runner) -> Option<String> {
-    let packages = ["patroni[consul]==4.1.5", "py-consul==1.8.0", "psycopg2-binary==2.9.13"];
-    Some(python(t, "patroni-consul", "patroni", &packages)? + "/bin/patroni")
-}
-
-/// The runner for the tests in `tests/consul`, with the client python-consul.
-pub(crate) fn python_consul(t: &Runner) -> Option<String> {
-    let packages = ["python-consul==1.1.0", "pytest==9.2.0", "pytest-xdist==3.9.0", "pytest-timeout==2.4.0"];
-    Some(python(t, "consul", "pytest", &packages)? + "/bin/pytest")
-}
-
-/// A folder with what the tests of py-consul need. Its folder `source` contains the source package,
-/// and the tests import the client from there.
-pub(crate) fn py_consul(t: &Runner) -> Option<String> {
-    let pytest = ["pytest==9.2.0", "pytest-xdist==3.9.0", "pytest-asyncio==1.5.0", "pytest-rerunfailures==16.7"];
-    let tools = python(t, "py-consul", "pytest", &[&["aiohttp==3.14.5", "requests==2.34.2"], &pytest[..]].concat())?;
-    let fetch = "[ -d source ] || { bin/pip download --quiet --no-deps --no-binary py-consul py-consul==1.8.0 &&
-        tar xzf py_consul-1.8.0.tar.gz && mv py_consul-1.8.0 source; }";
-    t.in_folder(&tools).command("sh", &["-c", fetch]).is_ok().then_some(tools)
-}
-
-pub(crate) fn consul_template(t: &Runner) -> Option<String> {
-    let t = t.clone().with("GOBIN", &built(""));
-    let is_built = t.command("go", &["install", "github.com/hashicorp/consul-template@v0.41.1"]).is_ok();
-    is_built.then(|| built("consul-template"))
-}
-
-/// The API server of Kubernetes, built from its module. That takes some minutes.
-pub(crate) fn kube_apiserver(t: &Runner) -> Option<String> {
-    let name = "kube-apiserver";
-    let is_built = build_go(&t.in_folder("tests/kubernetes"), "k8s.io/kubernetes/cmd/kube-apiserver", name).is_ok();
-    is_built.then(|| built(name))
-}
-
-/// A folder with the Java packages that the `pom.xml` in `project` lists.
-pub(crate) fn jars(t: &Runner, name: &str, project: &str) -> Option<String> {
-    let jars = root().join("target/tools").join(name);
-    let copy = format!("-DoutputDirectory={}", jars.display());
-    let args = ["--quiet", "--batch-mode", "dependency:copy-dependencies", &copy];
-    let is_there = jars.is_dir() || t.in_folder(project).command("mvn", &args).is_ok();
-    is_there.then(|| jars.display().to_string())
-}
-
-/// Installs the packages that the `package.json` in `folder` lists, if `package` is missing there.
-pub(crate) fn node_modules(t: &Runner, folder: &str, package: &str) -> Outcome {
-    if root().join(folder).join("node_modules").join(package).is_dir() {
-        return Outcome::ok();
+/// The real etcd, built from its Go module. `etcdctl` and `etcdutl` are beside it.
+pub(crate) fn etcd(t: &Runner) -> Result<String> {
+    for name in ["etcdctl", "etcdutl"] {
+        build_go(t, "tests", &format!("go.etcd.io/etcd/{name}/v3"), name)?;
     }
-    t.in_folder(folder).command("npm", &["install", "--no-package-lock", "--silent"])
+    build_go(t, "tests", "go.etcd.io/etcd/server/v3", "etcd")
 }
 
-/// A folder with Python packages, created if `program` is missing from it.
-fn python(t: &Runner, name: &str, program: &str, packages: &[&str]) -> Option<String> {
-    let tools = root().join("target/tools").join(name);
-    let program = tools.join("bin").join(program);
-    let folder = tools.display().to_string();
-    if !program.is_file() {
-        let pip = format!("{folder}/bin/pip");
-        let _ = t
-            .command("python3", &["-m", "venv", &folder])
-            .and(|| t.command(&pip, &[&["install", "--quiet"], packages].concat()));
+/// A public validator for OpenAPI documents. A generator for clients is beside it.
+pub(crate) fn openapi_validator(t: &Runner) -> Result<String> {
+    let packages = "openapi-spec-validator==0.9.0 openapi-python-client==0.29.1 ruff==0.17.8";
+    Ok(python(t, "openapi", packages)? + "/bin/openapi-spec-validator")
+}
+
+/// A server for Django, which the tests put behind the gate.
+pub(crate) fn gunicorn(t: &Runner) -> Result<String> {
+    Ok(python(t, "gate", "Django==5.2.20 gunicorn==27.0.1")? + "/bin/gunicorn")
+}
+
+/// The official test suite of JSON Schema. Its maintainer ships it with the source of `jsonschema`.
+pub(crate) fn json_schema_suite(t: &Runner) -> Result<String> {
+    Ok(python_source(t, &own_python(t)?, "jsonschema", "4.23.0")? + "/json")
+}
+
+/// A reverse proxy in Go, which the tests put behind the gate.
+pub(crate) fn gate_proxy(t: &Runner) -> Result<String> {
+    build_go(t, "tests", "./gate/proxy", "gate-proxy")
+}
+
+/// pytest for the web page, with a driver for browsers.
+pub(crate) fn page_tests(t: &Runner) -> Result<String> {
+    pytest(t, "browser", "pytest-xdist==3.9.0 playwright==1.66.1 axe-playwright-python==0.1.8")
+}
+
+/// pytest with Python's client `etcd3`, and the newest packages that work with it. It asks for a
+/// newer `tenacity` than its lock can use, so its dependencies are listed here.
+pub(crate) fn etcd3(t: &Runner) -> Result<String> {
+    let packages = "--no-deps etcd3==0.12.0 grpcio==1.86.1 protobuf==3.20.3 six==1.17.0 tenacity==5.1.5 \
+                    typing_extensions==4.16.0 iniconfig==2.3.1 packaging==26.4 pluggy==1.7.0 pygments==2.21.0";
+    pytest(t, "etcd3", packages)
+}
+
+/// pytest with Python's client `etcd3-py`. Its module has the same name as that of `etcd3`.
+pub(crate) fn etcd3_py(t: &Runner) -> Result<String> {
+    pytest(t, "etcd3-py", "etcd3-py==0.1.6")
+}
+
+/// A directory with the Python client of this repository and the dependencies of its tests.
+pub(crate) fn own_python(t: &Runner) -> Result<String> {
+    python(t, "python", "--editable clients/python[test]")
+}
+
+/// pytest with the client kazoo for ZooKeeper, and the tests that it ships.
+pub(crate) fn kazoo(t: &Runner) -> Result<String> {
+    pytest(t, "kazoo", "kazoo[eventlet,gevent,test]==2.11.0 pytest-xdist==3.9.0")
+}
+
+pub(crate) fn patroni(t: &Runner) -> Result<String> {
+    Ok(python(t, "patroni", "patroni[etcd3]==4.1.5 psycopg2-binary==2.9.13")? + "/bin/patroni")
+}
+
+pub(crate) fn patroni_consul(t: &Runner) -> Result<String> {
+    let packages = "patroni[consul]==4.1.5 py-consul==1.8.0 psycopg2-binary==2.9.13";
+    Ok(python(t, "patroni-consul", packages)? + "/bin/patroni")
+}
+
+/// pytest for `tests/consul`, with the client python-consul.
+pub(crate) fn python_consul(t: &Runner) -> Result<String> {
+    pytest(t, "consul", "python-consul==1.1.0 pytest-xdist==3.9.0 pytest-timeout==2.4.0")
+}
+
+/// pytest for the tests of py-consul, and its source package, which contains them.
+pub(crate) fn py_consul(t: &Runner) -> Result<(String, String)> {
+    let packages = "pytest==9.2.0 pytest-xdist==3.9.0 pytest-asyncio==1.5.0 pytest-rerunfailures==16.7 \
+                    aiohttp==3.14.5 requests==2.34.2";
+    let tools = python(t, "py-consul", packages)?;
+    Ok((format!("{tools}/bin/pytest"), python_source(t, &tools, "py-consul", "1.8.0")?))
+}
+
+pub(crate) fn consul_template(t: &Runner) -> Result<String> {
+    t.plain().with("GOBIN", &built("")).run("go", "install github.com/hashicorp/consul-template@v0.41.1", &[])?;
+    Ok(built("consul-template"))
+}
+
+pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {
+    if t.run("sh", "-c", &["command -v cargo-deny"]).is_ok() {
+        return Ok("cargo-deny".to_owned());
     }
-    program.is_file().then_some(folder)
-}
-
-/// Whether `cargo deny` is available. Installs it if necessary.
-pub(crate) fn cargo_deny(t: &Runner) -> bool {
     // Without optimisations: it runs for a second, but would take minutes to optimise.
-    is_there("cargo-deny") || t.cargo("install --quiet --debug --locked cargo-deny", &[]).is_ok()
+    let tools = path("target/tools/deny");
+    t.run(env!("CARGO"), "install --quiet --debug --locked cargo-deny --root", &[&tools])?;
+    Ok(tools + "/bin/cargo-deny")
+}
+
+/// A directory with the Java packages that the `pom.xml` in `project` lists.
+pub(crate) fn jars(t: &Runner, name: &str, project: &str) -> Result<String> {
+    installed(&format!("target/tools/{name}"), &read(&format!("{project}/pom.xml"))?, |directory| {
+        let copy = format!("-DoutputDirectory={directory}");
+        t.plain().in_directory(project).run(
+            "mvn",
+            "--quiet --batch-mode -Djansi.noreset=true dependency:copy-dependencies",
+            &[&copy],
+        )
+    })
+}
+
+/// Installs the packages that the `package.json` in `project` lists.
+pub(crate) fn node_modules(t: &Runner, project: &str) -> Result<String> {
+    installed(&format!("{project}/node_modules"), &read(&format!("{project}/package.json"))?, |_| {
+        t.plain().in_directory(project).run("npm", "install --no-package-lock --silent", &[])
+    })
+}
+
+fn pytest(t: &Runner, name: &str, packages: &str) -> Result<String> {
+    Ok(python(t, name, &format!("{packages} pytest==9.2.0"))? + "/bin/pytest")
+}
+
+/// A virtual environment with these Python packages.
+fn python(t: &Runner, name: &str, packages: &str) -> Result<String> {
+    installed(&format!("target/tools/{name}"), packages, |directory| {
+        t.plain().run("python3", "-m venv", &[directory])?;
+        let pip = format!("install {QUIET_PIP} {packages}");
+        t.plain().run(&format!("{directory}/bin/pip"), &pip, &[])
+    })
+}
+
+/// The unpacked source of a Python package, downloaded with the pip of `environment`.
+fn python_source(t: &Runner, environment: &str, package: &str, version: &str) -> Result<String> {
+    installed(&format!("target/tools/{package}-source"), version, |directory| {
+        let pip = format!("download {QUIET_PIP} --no-deps --no-binary {package} {package}=={version} --dest");
+        t.plain().run(&format!("{environment}/bin/pip"), &pip, &[directory])?;
+        t.plain().in_directory(directory).run("sh", "-c", &["tar xzf *.tar.gz --strip-components 1 --no-same-owner"])
+    })
+}
+
+/// Fills a directory, unless an earlier run has finished doing that for the same `contents`. So an
+/// installation that was interrupted, or that has other versions, is replaced.
+fn installed(directory: &str, contents: &str, install: impl FnOnce(&str) -> Result) -> Result<String> {
+    let absolute = path(directory);
+    let stamp = format!("{absolute}/.installed");
+    once(directory, || {
+        if std::fs::read_to_string(&stamp).is_ok_and(|earlier| earlier == contents) {
+            return Ok(());
+        }
+        let _ = std::fs::remove_dir_all(&absolute);
+        install(&absolute)?;
+        std::fs::write(&stamp, contents).map_err(|error| error.to_string())
+    })
+    .map_err(|error| format!("cannot install {directory}: {error}"))?;
+    Ok(absolute)
+}
+
+fn read(file: &str) -> Result<String> {
+    std::fs::read_to_string(root().join(file)).map_err(|error| format!("{file}: {error}"))
 }

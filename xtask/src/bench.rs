@@ -1,0 +1,37 @@
+//! Runs `tenure-bench` on the program that a user would build.
+
+use crate::needs::{GO, NGINX, NODE, PYTHON, REDIS};
+use crate::run::{Result, Runner};
+use crate::suite::{Suite, suite};
+use crate::tools;
+
+pub(crate) const BENCH: Suite =
+    suite("bench", &[GO], "", |t, args| measure(t, "compare --etcd", &[&[tools::etcd(t)?.as_str()], args].concat()));
+
+pub(crate) const PROOFS: &[Suite] = &[
+    suite("speed/gate", &[NGINX], "", |t, args| measure(t, "gate", args)),
+    suite("speed/clients", &[PYTHON, NODE, GO, REDIS], "--duration 3", clients),
+    BENCH.named("speed/member").with_args("--only empty,put,get"),
+    BENCH.named("speed/cluster").with_args("--members 3 --cells put64,put256,get64"),
+];
+
+/// Compares our clients with those of Redis.
+fn clients(t: &Runner, args: &[&str]) -> Result {
+    let python = tools::own_python(t)?;
+    t.run(&format!("{python}/bin/pip"), "install --quiet redis==8.2.1", &[])?;
+    let typescript = t.in_directory("clients/typescript");
+    typescript.run("npm", "ci --silent", &[])?;
+    typescript.run("npm", "run --silent build", &[])?;
+    let programs = [
+        &format!("Python={python}/bin/python3 clients/python/bench.py"),
+        &format!("asyncio={python}/bin/python3 clients/python/bench.py --asyncio"),
+        "Node=node clients/typescript/build/bench.js",
+        &format!("Go={}", tools::build_go(t, "clients/go/cmd/bench", ".", "go-bench")?),
+    ];
+    measure(t, "languages", &[args, &programs].concat())
+}
+
+fn measure(t: &Runner, words: &str, args: &[&str]) -> Result {
+    tools::release(t, "tenure")?;
+    t.run(&tools::release(t, "tenure-bench")?, words, args)
+}

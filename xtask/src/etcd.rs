@@ -1,0 +1,160 @@
+//! Suites that use etcd's protocol: comparisons with the real etcd, its own tests, its unmodified
+//! clients, applications that keep their state in it, and real members under faults.
+
+use crate::needs::{GO, IP, JAVA, NODE, POSTGRESQL, PROTOC, PYTHON, ROOT};
+use crate::run::{Result, Runner, path};
+use crate::suite::{Suite, suite};
+use crate::tools::{self, build_go, built, ours};
+
+pub(crate) const DIFF: Suite = suite("diff-etcd", &[GO], "-seeds 60", |t, args| with_etcd(t, "diff", args));
+pub(crate) const KILL_LOOP: Suite = suite("kill-loop", &[GO], "-rounds 15", |t, args| with_etcd(t, "killloop", args));
+pub(crate) const E2E: Suite = suite("e2e", &[GO, ROOT], "-sample -minimal", e2e);
+pub(crate) const CLUSTER: Suite = suite("cluster", &[GO, IP, ROOT], "-duration 1m", cluster);
+/// Checks that the cluster suite notices planted bugs.
+pub(crate) const CLUSTER_SELFCHECK: Suite = CLUSTER.named("cluster-selfcheck").with_args("-selfcheck");
+
+pub(crate) const CLIENTS: &[Suite] = &[
+    suite("clients/etcd3", &[GO, PYTHON], "grpc_test.py", |t, args| etcd3(t, args)?.run(t, "")),
+    suite("clients/etcd3-py", &[GO, PYTHON], "gateway_test.py", |t, args| etcd3_py(t, args)?.run(t, "")),
+    suite("clients/node", &[GO, NODE], "", |t, args| node(t, args)?.run(t, "")),
+    suite("clients/java", &[GO, JAVA], "", |t, args| java(t, args)?.run(t, "")),
+    suite("clients/go", &[GO], "", |t, args| {
+        t.in_directory("tests").with("SUBJECT_CMD", &lone_member(t)?).run("go", "test -count=1 ./clients/...", args)
+    }),
+    suite("clients/etcdctl", &[GO], "", |t, args| with_etcd(t, "ctl", args)),
+    suite("clients/move", &[GO], "", |t, args| with_etcd(t, "move", args)),
+];
+
+pub(crate) const PROOFS: &[Suite] = &[
+    CLUSTER.named("faults").with_args("-duration 30m"),
+    KILL_LOOP.named("kills").with_args("-rounds 500"),
+    DIFF.named("etcd").with_args("-seeds 1000"),
+    E2E.with_args(""),
+    suite("clients/lag", &[GO, PYTHON, NODE, JAVA], "", |t, _| {
+        let clients = [etcd3(t, &["grpc_test.py"])?, etcd3_py(t, &["gateway_test.py"])?, node(t, &[])?, java(t, &[])?];
+        (0..10).flat_map(|_| &clients).try_for_each(|client| client.run(t, "-lag 30ms"))
+    }),
+    // The short form runs without TLS. Here the client has to log in.
+    suite("clients/go", &[GO], "", |t, args| {
+        beside(t, "tests", &format!("{SECURE} go test -count=1 ./clients/go"), args)
+    }),
+    suite("clients/rust", &[GO, PROTOC], "", |t, args| {
+        ClientTests::new("rust", &[env!("CARGO"), "test", "--test", "secured", "--"], args).run(&rust(t)?, "")
+    }),
+    suite("clients/rust-shipped", &[GO, PROTOC, IP, ROOT], "", shipped_rust_tests),
+    suite("patroni", &[GO, PYTHON, POSTGRESQL], "", |t, args| {
+        application(&t.with("PATRONI", &tools::patroni(t)?), "patroni", args)
+    }),
+    suite("kubernetes", &[GO], "", |t, args| {
+        let server = build_go(t, "tests/kubernetes", "k8s.io/kubernetes/cmd/kube-apiserver", "kube-apiserver")?;
+        application(&t.with("KUBE_APISERVER", &server), "kubernetes", args)
+    }),
+];
+
+const SECURE: &str = "-tls -users";
+
+/// Members need a secret to use TLS, as in production. Only these tests use this one.
+const TEST_SECRET: &str = "tenure-secret1-AM5qGXA7tr2BqHDhHwvoPH2iDDKk-knTk8jbCkrg269b2iRn";
+
+/// The command that starts a member. The suites fill in directory and port.
+fn lone_member(t: &Runner) -> Result<String> {
+    Ok(format!("{} serve --data-dir {{dir}} --listen 127.0.0.1:{{port}}", ours(t, "tenure")?))
+}
+
+/// For programs that start members: a lone one, or several that form a cluster.
+fn with_members(t: &Runner) -> Result<Runner> {
+    let command = format!("{} --name {{name}} --peer-listen 127.0.0.1:{{peer}} --cluster {{cluster}}", lone_member(t)?);
+    Ok(t.with("SUBJECT_CMD", &command).with("TENURE_CLUSTER_SECRET", TEST_SECRET))
+}
+
+/// Runs a program of `tests/etcd`, with the real etcd as the reference and Tenure as the subject.
+fn with_etcd(t: &Runner, program: &str, args: &[&str]) -> Result {
+    let t = t.in_directory("tests").with("REF_CMD", &tools::etcd(t)?).with("SUBJECT_CMD", &lone_member(t)?);
+    let t = t.with("ETCDCTL", &built("etcdctl")).with("ETCDUTL", &built("etcdutl"));
+    t.run(&build_go(&t, "tests", &format!("./etcd/{program}"), program)?, "", args)
+}
+
+/// The tests that etcd's developers run for each change, with our program under the name of theirs.
+fn e2e(t: &Runner, args: &[&str]) -> Result {
+    tools::etcd(t)?;
+    let t = t.in_directory("tests/e2e").with("ETCD", &ours(t, "tenure")?).with("ETCD_TOOLS", &built(""));
+    t.with("TENURE_CLUSTER_SECRET", TEST_SECRET).run(&build_go(&t, "tests/e2e", ".", "e2e")?, "", args)
+}
+
+/// Starts members as separate processes. The suite creates their networks, disks and directories.
+fn cluster(t: &Runner, args: &[&str]) -> Result {
+    let flags = "--name {name} --data-dir {dir} --listen {ip}:{port} --peer-listen {ip}:{peer} --cluster {cluster}";
+    let member = format!("{} serve {flags} --insecure", ours(t, "tenure")?);
+    let t = t.in_directory("tests").with("CLUSTER_CMD", &member).with("TENURE_CLUSTER_SECRET", TEST_SECRET);
+    t.run(&build_go(&t, "tests", "./cluster", "cluster")?, "", args)
+}
+
+/// The command that runs the tests of one client, in its directory below `tests/clients`.
+struct ClientTests {
+    directory: String,
+    command: Vec<String>,
+}
+
+impl ClientTests {
+    fn new(directory: &str, words: &[&str], args: &[&str]) -> Self {
+        let command = words.iter().chain(args).map(|&word| word.to_owned()).collect();
+        Self { directory: format!("tests/clients/{directory}"), command }
+    }
+
+    /// Runs them beside three members with TLS and users. `flags` are for `tests/clients/beside`.
+    fn run(&self, t: &Runner, flags: &str) -> Result {
+        let command: Vec<&str> = self.command.iter().map(String::as_str).collect();
+        beside(t, &self.directory, &format!("{SECURE} -members 3 {flags}"), &command)
+    }
+}
+
+fn etcd3(t: &Runner, args: &[&str]) -> Result<ClientTests> {
+    Ok(ClientTests::new("python", &[&tools::etcd3(t)?], args))
+}
+
+fn etcd3_py(t: &Runner, args: &[&str]) -> Result<ClientTests> {
+    Ok(ClientTests::new("python", &[&tools::etcd3_py(t)?], args))
+}
+
+fn node(t: &Runner, args: &[&str]) -> Result<ClientTests> {
+    tools::node_modules(t, "tests/clients/node")?;
+    let to_stdout = "--test-reporter-destination=stdout";
+    let words = ["node", "--test", "--test-reporter=spec", to_stdout, "--test-reporter=./count.js", to_stdout];
+    Ok(ClientTests::new("node", &words, args))
+}
+
+fn java(t: &Runner, args: &[&str]) -> Result<ClientTests> {
+    let jars = tools::jars(t, "jetcd", "tests/clients/java")? + "/*";
+    Ok(ClientTests::new("java", &["java", "-cp", &jars, "Jetcd.java"], args))
+}
+
+/// Compiles the tests of the client for Rust, which takes minutes.
+fn rust(t: &Runner) -> Result<Runner> {
+    tools::etcd(t)?;
+    let t = t.in_directory("tests/clients/rust").with("CARGO_TARGET_DIR", &path("target/clients-rust"));
+    let t = t.with("CARGO_PROFILE_DEV_DEBUG", "0").with("ETCDCTL", &built("etcdctl")).with("CARGO", env!("CARGO"));
+    t.run(env!("CARGO"), "test --no-run", &[]).map(|()| t)
+}
+
+/// The tests of etcd-client expect a lone member without TLS on etcd's default port, short-lived
+/// tokens, and a password for root. They run in a separate network, because of the fixed port.
+/// `test_cluster` is skipped, because it needs a fourth member, which nothing starts here.
+fn shipped_rust_tests(t: &Runner, args: &[&str]) -> Result {
+    let network = r#"export SUBJECT_CMD="$SUBJECT_CMD --auth-token-ttl 2s" && ip link set lo up && exec "$@""#;
+    let tests = r#"$ETCDCTL user add root:rootpwd && $ETCDCTL user grant-role root root &&
+        exec $CARGO test --test shipped --test shipped_namespace -- --include-ignored --skip test_cluster "$@""#;
+    let beside = build_go(t, "tests", "./clients/beside", "beside")?;
+    let words = [network, "sh", &beside, "-port", "2379", "sh", "-c", tests, "sh"];
+    with_members(&rust(t)?)?.run("unshare", "--net sh -c", &[&words, args].concat())
+}
+
+/// Patroni and Kubernetes have test programs of their own, which kill members when necessary.
+fn application(t: &Runner, name: &str, args: &[&str]) -> Result {
+    with_members(t)?.run(&build_go(t, "tests", &format!("./clients/{name}"), name)?, SECURE, args)
+}
+
+/// Runs a command beside members, which `tests/clients/beside` starts. The command finds them
+/// through the variables of etcdctl.
+fn beside(t: &Runner, directory: &str, flags: &str, command: &[&str]) -> Result {
+    with_members(t)?.in_directory(directory).run(&build_go(t, "tests", "./clients/beside", "beside")?, flags, command)
+}

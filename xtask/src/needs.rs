@@ -1,0 +1,179 @@
+//! What suites need from the system, and how to get it.
+//!
+//! System packages are the only thing that is installed as root, and a person at a terminal is
+//! asked first. Whatever is still missing afterwards only skips the suites that need it.
+
+use crate::run::{Result, once, search_path};
+use std::io::{IsTerminal as _, Write as _};
+use std::process::{Command, Stdio};
+
+/// A program or a privilege.
+#[derive(PartialEq)]
+pub(crate) struct Need {
+    /// As in `#[ignore = "needs PostgreSQL, curl"]`.
+    pub(crate) name: &'static str,
+    /// The oldest version that works, if that matters.
+    version: Option<&'static str>,
+    /// A shell command that succeeds if the need is met.
+    probe: &'static str,
+    /// The Debian packages that provide it, if any do.
+    packages: &'static str,
+}
+
+const fn need(name: &'static str, probe: &'static str, packages: &'static str) -> Need {
+    Need { name, version: None, probe, packages }
+}
+
+pub(crate) const CHROMIUM: Need = need("Chromium", "chromium --version", "chromium");
+pub(crate) const CLICKHOUSE: Need = need("ClickHouse", "command -v clickhouse-server", "clickhouse-server");
+pub(crate) const CURL: Need = need("curl", "command -v curl", "curl");
+pub(crate) const DIG: Need = need("dig", "command -v dig", "bind9-dnsutils");
+pub(crate) const FAKETIME: Need = need("libfaketime", "ls /usr/lib/*/faketime/libfaketime.so.1", "libfaketime");
+pub(crate) const GIT: Need = need("git", "command -v git", "git");
+/// Since 1.21, Go fetches the newer version that a module asks for.
+pub(crate) const GO: Need = need("Go", "go env GOTOOLCHAIN | grep .", "golang-go").at_least("1.21");
+pub(crate) const HAPROXY: Need = need("HAProxy", "command -v haproxy", "haproxy");
+pub(crate) const IP: Need = need("ip", "command -v ip", "iproute2");
+pub(crate) const JAVA: Need =
+    need("Java and Maven", "command -v javac && command -v mvn", "default-jdk-headless maven");
+pub(crate) const NGINX: Need = need("nginx", "command -v nginx", "nginx-light");
+pub(crate) const NODE: Need =
+    need("Node", "command -v npm && node --version | grep -E '^v[2-9][0-9]'", "npm").at_least("20");
+pub(crate) const POSTGRESQL: Need =
+    need("PostgreSQL", "command -v psql && ls /usr/lib/postgresql/*/bin/initdb", "postgresql");
+pub(crate) const PROTOC: Need = need(
+    "protoc",
+    "command -v protoc && ls /usr/include/google/protobuf/descriptor.proto",
+    "protobuf-compiler libprotobuf-dev",
+);
+pub(crate) const PYTHON: Need = need("Python", "python3 -c 'import ensurepip'", "python3-venv");
+pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
+pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
+pub(crate) const SYSTEMD: Need = need("systemd", "command -v systemd-analyze", "systemd");
+pub(crate) const XZ: Need = need("xz", "command -v xz", "xz-utils");
+
+/// What the ignored tests in Rust may name as their reason.
+pub(crate) const OF_RUST_TESTS: &[Need] = &[
+    CURL,
+    FAKETIME,
+    GO,
+    POSTGRESQL,
+    PYTHON,
+    ROOT,
+    // Only to keep plain `cargo test` short: such a test waits for a timer of the product.
+    need("a minute", "true", ""),
+    need("flock", "command -v flock", "util-linux"),
+    need("jq", "command -v jq", "jq"),
+    need("MariaDB", "command -v mariadbd && command -v mariadb", "mariadb-server"),
+    need("openssl", "command -v openssl", "openssl"),
+    need("PgBouncer", "command -v pgbouncer", "pgbouncer"),
+    need("procps", "command -v ps", "procps"),
+    need("script", "command -v script", "bsdutils"),
+    need("sqlite3", "command -v sqlite3", "sqlite3"),
+    need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", "iproute2"),
+];
+
+impl Need {
+    const fn at_least(self, version: &'static str) -> Self {
+        Self { version: Some(version), ..self }
+    }
+
+    fn description(&self) -> String {
+        self.version.map_or(self.name.to_owned(), |version| format!("{} {version} or newer", self.name))
+    }
+
+    /// Probes once, so do not call it before [`install`].
+    pub(crate) fn is_met(&self) -> bool {
+        once(self.probe, || self.probe().then_some(()).ok_or_else(String::new)).is_ok()
+    }
+
+    fn probe(&self) -> bool {
+        succeeds(self.probe)
+    }
+}
+
+/// The names of the needs that are not met, or `None` if all are.
+pub(crate) fn unmet<'a>(needs: impl IntoIterator<Item = &'a Need>) -> Option<String> {
+    let names: Vec<String> = needs.into_iter().filter(|need| !need.is_met()).map(Need::description).collect();
+    (!names.is_empty()).then(|| names.join(", "))
+}
+
+/// The needs in the reason of an ignored test. Any other reason is an error, because such a test
+/// would never run.
+pub(crate) fn parse(reason: &str) -> Result<Vec<&'static Need>> {
+    let find = |name| OF_RUST_TESTS.iter().find(|need| need.name == name);
+    reason.strip_prefix("needs ").and_then(|names| names.split(", ").map(find).collect()).ok_or_else(|| {
+        let known: Vec<&str> = OF_RUST_TESTS.iter().map(|need| need.name).collect();
+        format!("its reason must be \"needs A, B\", with names from this list: {}", known.join(", "))
+    })
+}
+
+/// Lists the system packages that are missing, and installs them if that is allowed.
+pub(crate) fn install(needs: &[&Need]) {
+    let mut missing: Vec<&Need> = Vec::new();
+    for need in needs {
+        if !need.packages.is_empty() && !missing.contains(need) && !need.probe() {
+            missing.push(need);
+        }
+    }
+    if missing.is_empty() {
+        return;
+    }
+    println!("These programs are missing. The Debian packages on the right provide them:");
+    for need in &missing {
+        println!("  {:<18} {}", need.description(), need.packages);
+    }
+    let packages: Vec<&str> = missing.iter().map(|need| need.packages).collect();
+    let script = format!(
+        "apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends {}",
+        packages.join(" ")
+    );
+    let is_root = ROOT.probe();
+    let refusal = if !succeeds("command -v apt-get") {
+        Some("this system has no apt")
+    } else if !is_root && !succeeds("command -v sudo") {
+        Some("that takes root or sudo")
+    } else if std::io::stdin().is_terminal() {
+        (!confirm(is_root)).then_some("you declined")
+    } else {
+        (!is_root).then_some("that takes root, or a terminal at which to ask")
+    };
+    if let Some(reason) = refusal {
+        return println!("Installing no system packages: {reason}. Suites that need them are skipped.");
+    }
+    let words = ["sudo", "sh", "-c", &script];
+    let words = if is_root { &words[1..] } else { &words[..] };
+    if !Command::new(words[0]).args(&words[1..]).status().is_ok_and(|status| status.success()) {
+        println!("The installation failed. Suites that need these packages are skipped.");
+    }
+}
+
+fn confirm(is_root: bool) -> bool {
+    println!("Debian starts a service for each server that it installs. The tests do not use those services.");
+    // The question must be visible even if the output goes into a file.
+    eprint!("Install the missing packages with {}apt-get? [y/N] ", if is_root { "" } else { "sudo " });
+    let _ = std::io::stderr().flush();
+    let mut answer = String::new();
+    std::io::stdin().read_line(&mut answer).is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+}
+
+fn succeeds(script: &str) -> bool {
+    let mut shell = Command::new("sh");
+    shell.args(["-c", script]).env("PATH", search_path()).stdin(Stdio::null());
+    shell.output().is_ok_and(|output| output.status.success())
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use super::*;
+
+    pub(crate) const IMPOSSIBLE: Need = need("a unicorn", "false", "");
+
+    #[test]
+    fn a_reason_names_known_needs_or_is_an_error() {
+        assert!(parse("needs Go, user namespaces").is_ok_and(|needs| needs.len() == 2 && *needs[0] == GO));
+        for reason in ["", "slow", "needs Oracle", "needs curl and jq"] {
+            assert!(parse(reason).is_err(), "{reason}");
+        }
+    }
+}

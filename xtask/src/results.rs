@@ -1,0 +1,155 @@
+//! Reads test results from the output of cargo, pytest, `go test` and our own test programs.
+//!
+//! One of our programs reports a failed test as `FAIL name`. A following line `repeat: ARGS` gives
+//! the arguments that run only this test. The program ends with `N passed, M failed`.
+
+use std::collections::VecDeque;
+
+/// How many lines of a failed suite are shown again at the end.
+const LAST_LINES: usize = 40;
+
+/// What the programs of one suite have reported.
+#[derive(Default)]
+pub(crate) struct Results {
+    pub(crate) passed: u64,
+    pub(crate) failed: u64,
+    pub(crate) failures: Vec<FailedTest>,
+    /// Rust tests with `#[ignore = "reason"]`: the name and the reason.
+    pub(crate) ignored: Vec<(String, String)>,
+    /// Parts of the suite that could not run: what they are, and what they need.
+    pub(crate) skipped: Vec<String>,
+    /// The end of the output, without the lines of tests that passed.
+    pub(crate) last_lines: VecDeque<String>,
+}
+
+#[derive(Debug, PartialEq)]
+pub(crate) struct FailedTest {
+    pub(crate) name: String,
+    /// The arguments with which the suite runs only this test, quoted for a shell. They are empty
+    /// if the suite cannot select it.
+    pub(crate) selection: String,
+}
+
+impl Results {
+    /// Records a line of standard output.
+    pub(crate) fn parse(&mut self, line: &str) {
+        self.remember(line);
+        if let Some((passed, failed)) = totals(line) {
+            self.passed += passed;
+            self.failed += failed;
+        } else if let Some(failure) = failed_test(line) {
+            // Some runners name a failed test twice.
+            self.failures.retain(|earlier| *earlier != failure);
+            self.failures.push(failure);
+        } else if let (Some(args), Some(failure)) = (line.trim().strip_prefix("repeat: "), self.failures.last_mut()) {
+            args.clone_into(&mut failure.selection);
+        } else if let Some((name, reason)) = line.strip_prefix("test ").and_then(|it| it.split_once(" ... ignored")) {
+            self.ignored.push((name.to_owned(), reason.trim_start_matches(", ").to_owned()));
+        }
+    }
+
+    /// Records a line that contains no results.
+    pub(crate) fn remember(&mut self, line: &str) {
+        let starts = ["running ", "Running ", "test result: ok", "Compiling ", "Finished "];
+        let is_routine = line.ends_with(" ... ok") || starts.iter().any(|start| line.trim_start().starts_with(start));
+        if line.is_empty() || is_routine || line.contains(" ... ignored") {
+            return;
+        }
+        if self.last_lines.len() == LAST_LINES {
+            self.last_lines.pop_front();
+        }
+        self.last_lines.push_back(line.chars().take(300).collect());
+    }
+}
+
+fn failed_test(line: &str) -> Option<FailedTest> {
+    let test = |name: &str, selection| Some(FailedTest { name: name.to_owned(), selection });
+    if let Some(name) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED")) {
+        let name = name.trim_end_matches(" - should panic");
+        // rustdoc splits its filter at spaces, so an example is selected by its file.
+        return test(name, quoted(name.split(' ').next()?));
+    }
+    if let Some(rest) = line.strip_prefix("--- FAIL: ") {
+        let name = rest.split(' ').next()?;
+        return test(name, format!("-run {}", quoted(&format!("^{name}$"))));
+    }
+    let by_pytest = ["FAILED ", "ERROR "].iter().find_map(|word| line.strip_prefix(word)?.split(" - ").next());
+    if let Some(name) = by_pytest.filter(|name| name.contains(".py::") || name.ends_with(".py")) {
+        return test(name, quoted(name));
+    }
+    test(line.trim_start().strip_prefix("FAIL ")?, String::new())
+}
+
+/// Finds `test result: ok. 3 passed; 0 failed; ...`, `3 passed, 0 failed`, or a package of `go
+/// test`.
+fn totals(line: &str) -> Option<(u64, u64)> {
+    if line.starts_with("ok  \t") {
+        return Some((1, 0));
+    }
+    if line.starts_with("FAIL\t") {
+        return Some((0, 1));
+    }
+    let counts = line.strip_prefix("test result: ").map_or(line, |l| l.split_once(". ").map_or(l, |(_, rest)| rest));
+    let words: Vec<&str> = counts.split([' ', ',', ';']).filter(|w| !w.is_empty()).collect();
+    match words.as_slice() {
+        [p, "passed", f, "failed", ..] => Some((p.parse().ok()?, f.parse().ok()?)),
+        _ => None,
+    }
+}
+
+/// One word for a shell.
+pub(crate) fn quoted(word: &str) -> String {
+    let is_plain = word.chars().all(|c| c.is_ascii_alphanumeric() || "_-./:=,".contains(c));
+    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(output: &str) -> Results {
+        let mut results = Results::default();
+        output.lines().for_each(|line| results.parse(line));
+        results
+    }
+
+    #[test]
+    fn each_failed_test_can_be_selected_again() {
+        let results = parsed(
+            "test tls::a ... FAILED\n\
+             test tls::b ... ok\n\
+             test crates/client/src/lib.rs - Client (line 7) ... FAILED\n\
+             FAILED test_x.py::test_y[it's] - why\n\
+             ERROR test_x.py::test_z\n\
+             ERROR the log of a member\n\
+             --- FAIL: TestZ (1.20s)\n    --- FAIL: TestZ/deep (1.20s)\n\
+             FAIL seed 17: differs\n\
+             repeat: -seed 17\n\
+             FAIL something else\n\
+             test result: FAILED. 3 passed; 2 failed",
+        );
+        let selections: Vec<&str> = results.failures.iter().map(|test| test.selection.as_str()).collect();
+        let pytest = r"'test_x.py::test_y[it'\''s]'";
+        let rustdoc = "crates/client/src/lib.rs";
+        assert_eq!(selections, ["tls::a", rustdoc, pytest, "test_x.py::test_z", "-run '^TestZ$'", "-seed 17", ""]);
+    }
+
+    #[test]
+    fn the_totals_of_all_runners_are_added() {
+        let results = parsed(
+            "test result: ok. 12 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.00s\n\
+             test result: FAILED. 3 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out\n\
+             7 passed, 1 failed\n\
+             ok  \ttests/clients\t1.2s\n\
+             FAIL\ttests/clients\t1.2s\n\
+             all is passed over",
+        );
+        assert_eq!((results.passed, results.failed), (23, 4));
+    }
+
+    #[test]
+    fn an_ignored_test_is_recorded_with_its_reason() {
+        let results = parsed("test a::b ... ignored, needs curl, jq\ntest c ... ignored");
+        assert_eq!(results.ignored, [("a::b".into(), "needs curl, jq".into()), ("c".into(), String::new())]);
+    }
+}

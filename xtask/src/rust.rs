@@ -1,0 +1,112 @@
+//! The checks and tests of the code in Rust.
+
+use crate::needs::{self, GIT, GO, OF_RUST_TESTS, PYTHON};
+use crate::run::{Result, Runner, path, root};
+use crate::suite::{Suite, suite};
+use crate::tidy;
+use crate::tools::{self, WORKSPACE, ours};
+use std::collections::BTreeMap;
+use std::process::Command;
+
+pub(crate) const FORMAT: Suite = suite("format", &[], "", |t, _| t.cargo("fmt --all --check", &[]));
+pub(crate) const TIDY: Suite = suite("tidy", &[GIT], "", |t, _| tidy::check(t, &root()));
+pub(crate) const BUILD: Suite = suite("build", &[], "", |t, _| tools::build(t));
+pub(crate) const GENERATED: Suite =
+    suite("generated", &[], "", |t, _| t.run(&ours(t, "tenure-codegen")?, "--check", &[]));
+/// Builds only the generator, because the workspace may need its output to compile.
+pub(crate) const CODEGEN: Suite =
+    suite("codegen", &[], "", |t, args| t.cargo("run --quiet --package tenure-codegen --", args));
+pub(crate) const DENY: Suite = suite("deny", &[GIT], "", deny);
+pub(crate) const TESTS: Suite = suite("rust", &[], "", tests).wanting(OF_RUST_TESTS);
+pub(crate) const SIM: Suite = suite("sim", &[], "ci", |t, args| t.run(&ours(t, "tenure-sim")?, "", args));
+
+/// Runs the examples in the documentation, and checks its links.
+pub(crate) const DOCS: Suite = suite("docs", &[], "", |t, args| {
+    tools::build(t)?;
+    t.with("RUSTDOC", &path("xtask/rustdoc")).cargo(&format!("test --no-fail-fast --doc {WORKSPACE} --"), args)
+});
+
+pub(crate) const QUICK: Suite = suite("quick", &[], "", |t, args| {
+    t.cargo("fmt --all --check", &[])?;
+    t.cargo("clippy --all-targets -p tenure-machine -p tenure-replica -- -D warnings", &[])?;
+    t.cargo("test -p tenure-machine -p tenure-replica --", args)
+});
+
+pub(crate) const PROOFS: &[Suite] = &[
+    TESTS.named("jobs").with_args("--nocapture recipes:: supervise::"),
+    TESTS
+        .named("gate")
+        .with_args("--nocapture gate::chaos gate::once::the_key")
+        .with_environment(&[("GATE_PROOF", "whole")]),
+    TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_THINGS", "100000")]),
+    suite("properties", &[], "", properties),
+    // The test builds its object store itself.
+    suite("objects", &[GO], "", |t, args| {
+        t.cargo(&format!("test --test objects {WORKSPACE} -- --include-ignored"), args)
+    }),
+    SIM.named("members").with_args("cluster --seeds 10000"),
+];
+
+/// Runs the property tests with the seeds in `args`, or with twenty new ones.
+fn properties(t: &Runner, args: &[&str]) -> Result {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+    let new: Vec<String> = (0..20).map(|n| (now * 20 + n).to_string()).collect();
+    let seeds = if args.is_empty() { new.iter().map(String::as_str).collect() } else { args.to_vec() };
+    seeds.into_iter().try_for_each(|seed| {
+        let result = tests(&t.with("PROPTEST_RNG_SEED", seed), &["tables::", "budget::", "golden::"]);
+        t.results().failures.iter_mut().for_each(|test| seed.clone_into(&mut test.selection));
+        result
+    })
+}
+
+/// Runs what plain `cargo test` runs, and then each ignored test whose needs are met.
+fn tests(t: &Runner, args: &[&str]) -> Result {
+    tools::build(t)?;
+    let cargo_test = format!("test --no-fail-fast --bins --tests {WORKSPACE} --");
+    let plain = t.cargo(&cargo_test, args);
+    let ignored = std::mem::take(&mut t.results().ignored);
+    let (mut runnable, mut used, mut skipped) = (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());
+    for (name, reason) in &ignored {
+        let needs = needs::parse(reason).map_err(|error| format!("{name} is ignored, so {error}"))?;
+        match needs::unmet(needs.iter().copied()) {
+            Some(unmet) => *skipped.entry(unmet).or_default() += 1,
+            None => {
+                runnable.push(name.as_str());
+                used.extend(needs);
+            }
+        }
+    }
+    t.results().skipped.extend(skipped.iter().map(|(unmet, count)| match count {
+        1 => format!("1 test needs {unmet}"),
+        _ => format!("{count} tests need {unmet}"),
+    }));
+    if runnable.is_empty() {
+        return plain;
+    }
+    let mut t = t.clone();
+    if used.contains(&&PYTHON) {
+        t = t.with("OPENAPI_VALIDATOR", &tools::openapi_validator(&t)?).with("GUNICORN", &tools::gunicorn(&t)?);
+        t = t.with("TENURE_JSON_SCHEMA_SUITE", &tools::json_schema_suite(&t)?);
+    }
+    if used.contains(&&GO) {
+        t = t.with("GATE_PROXY", &tools::gate_proxy(&t)?);
+    }
+    plain.and(t.cargo(&format!("{cargo_test} --ignored --exact"), &runnable))
+}
+
+/// The git hashes of the lock file and the rules that `cargo deny` last accepted. Installing `cargo
+/// deny` takes minutes, and its result only changes with these two files.
+const ACCEPTED: &str = ".ci/licences";
+
+fn deny(t: &Runner, args: &[&str]) -> Result {
+    let accepted = root().join(ACCEPTED);
+    let hashes = Command::new("git").args(["hash-object", "Cargo.lock", "deny.toml"]).current_dir(root()).output();
+    let hashes = hashes.map_err(|error| format!("git: {error}"))?.stdout;
+    if args != ["--again"] && !hashes.is_empty() && std::fs::read(&accepted).is_ok_and(|last| last == hashes) {
+        t.print("Neither Cargo.lock nor deny.toml has changed since the last check.");
+        return Ok(());
+    }
+    t.print("Advisories are not checked, because their database is a repository that CI cannot reach.");
+    t.run(&tools::cargo_deny(t)?, "check bans licenses sources", &[])?;
+    std::fs::write(accepted, hashes).map_err(|error| format!("{ACCEPTED}: {error}"))
+}

@@ -1,0 +1,220 @@
+//! Selects suites, runs them, and reports the results.
+//!
+//! A suite is named `group` or `group/part`. The parts of a group may share files, so they run one
+//! after the other. Different groups may run at the same time.
+
+use crate::needs::{self, Need};
+use crate::results::Results;
+use crate::run::{Result, Runner, is_ci, lock};
+use std::fmt::Write as _;
+use std::process::ExitCode;
+use std::sync::Mutex;
+use std::time::{Duration, Instant};
+
+type Run = fn(&Runner, &[&str]) -> Result;
+
+#[derive(Clone, Copy)]
+pub(crate) struct Suite {
+    pub(crate) name: &'static str,
+    /// Without one of these, the suite is skipped.
+    pub(crate) needs: &'static [Need],
+    /// Only some of its tests need these. The suite skips those tests itself.
+    pub(crate) wants: &'static [Need],
+    /// What `run` gets unless the command line has arguments.
+    default_args: &'static str,
+    environment: &'static [(&'static str, &'static str)],
+    run: Run,
+}
+
+pub(crate) const fn suite(name: &'static str, needs: &'static [Need], default_args: &'static str, run: Run) -> Suite {
+    Suite { name, needs, wants: &[], default_args, environment: &[], run }
+}
+
+impl Suite {
+    pub(crate) const fn wanting(self, wants: &'static [Need]) -> Self {
+        Self { wants, ..self }
+    }
+
+    pub(crate) const fn named(self, name: &'static str) -> Self {
+        Self { name, ..self }
+    }
+
+    pub(crate) const fn with_args(self, default_args: &'static str) -> Self {
+        Self { default_args, ..self }
+    }
+
+    pub(crate) const fn with_environment(self, environment: &'static [(&'static str, &'static str)]) -> Self {
+        Self { environment, ..self }
+    }
+
+    pub(crate) fn group(&self) -> &'static str {
+        self.name.split('/').next().unwrap_or_default()
+    }
+}
+
+/// The suite with this name, or the parts of this group.
+pub(crate) fn select(suites: &[Suite], name: &str) -> Vec<Suite> {
+    suites.iter().filter(|suite| suite.name == name || suite.group() == name).copied().collect()
+}
+
+/// One row of the report.
+struct Finished {
+    name: &'static str,
+    time: Duration,
+    results: Results,
+    error: Option<String>,
+}
+
+/// One run of xtask.
+pub(crate) struct Session {
+    /// The command line before the name of a suite.
+    command: &'static str,
+    /// With more than one suite, each line of output begins with the name of its suite.
+    has_prefixes: bool,
+    began: Instant,
+    finished: Mutex<Vec<Finished>>,
+}
+
+impl Session {
+    /// Gets what these suites need from the system.
+    pub(crate) fn new(command: &'static str, suites: &[Suite]) -> Self {
+        let began = Instant::now();
+        needs::install(&suites.iter().flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>());
+        Self { command, has_prefixes: suites.len() > 1, began, finished: Mutex::default() }
+    }
+
+    /// Runs a suite, and returns false if it fails.
+    pub(crate) fn run(&self, suite: &Suite, args: &[&str]) -> bool {
+        let prefix = if self.has_prefixes { format!("[{}] ", suite.name) } else { String::new() };
+        let runner = suite.environment.iter().fold(Runner::with_prefix(prefix), |t, (name, value)| t.with(name, value));
+        let began = Instant::now();
+        let default_args: Vec<&str> = suite.default_args.split_whitespace().collect();
+        let mut error = None;
+        if let Some(unmet) = needs::unmet(suite.needs) {
+            runner.results().skipped.push(format!("needs {unmet}"));
+        } else {
+            error = (suite.run)(&runner, if args.is_empty() { &default_args } else { args }).err();
+            // A suite that reports no tests counts as one.
+            let mut results = runner.results();
+            results.failed = results.failed.max(error.is_some().into());
+            results.passed = results.passed.max((results.failed == 0 && results.skipped.is_empty()).into());
+        }
+        let (results, time) = (std::mem::take(&mut *runner.results()), began.elapsed());
+        let has_passed = results.failed == 0;
+        if self.has_prefixes {
+            runner.print(&format!("{} after {}", verdict(&results), minutes(time)));
+        }
+        lock(&self.finished).push(Finished { name: suite.name, time, results, error });
+        has_passed
+    }
+
+    /// Runs up to `workers` groups at once, and starts them in the given order.
+    pub(crate) fn run_all(&self, suites: &[Suite], workers: usize) {
+        let groups = Mutex::new(suites.chunk_by(|a, b| a.group() == b.group()));
+        let next = || lock(&groups).next();
+        std::thread::scope(|scope| {
+            for _ in 0..workers {
+                scope.spawn(|| std::iter::from_fn(next).flatten().for_each(|suite| _ = self.run(suite, &[])));
+            }
+        });
+    }
+
+    /// Prints the report.
+    pub(crate) fn close(self) -> ExitCode {
+        let (text, failed) = report(&lock(&self.finished), self.command, self.began.elapsed(), is_ci());
+        Runner::default().print(&text);
+        if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    }
+}
+
+/// The text of the report, and the number of failures. What matters most comes last, because a
+/// reader may only see the end of a long log.
+fn report(finished: &[Finished], command: &str, time: Duration, is_ci: bool) -> (String, u64) {
+    let mut text = String::new();
+    let failures = || finished.iter().filter(|suite| suite.results.failed > 0);
+    // The output of a single suite is right above.
+    for suite in failures().filter(|_| finished.len() > 1) {
+        let _ = writeln!(text, "\nThe end of {}:", suite.name);
+        text.extend(suite.results.last_lines.iter().map(|line| format!("  | {line}\n")));
+    }
+    let row = |name: &str, passed: &str, failed: &str, time: &str, verdict: &str| {
+        format!("{name:<28}{passed:>7}{failed:>8}{time:>8}  {verdict}").trim_end().to_owned() + "\n"
+    };
+    text += &format!("\n{}", row("suite", "passed", "failed", "time", ""));
+    for Finished { name, time, results, .. } in finished {
+        text += &row(name, &results.passed.to_string(), &results.failed.to_string(), &minutes(*time), verdict(results));
+    }
+    text += &row("whole run", "", "", &minutes(time), "");
+    text.push('\n');
+    let mut failed: u64 = finished.iter().map(|suite| suite.results.failed).sum();
+    for suite in finished {
+        for skipped in &suite.results.skipped {
+            let verdict = if is_ci { "FAILED, because CI may skip nothing:" } else { "SKIPPED" };
+            let _ = writeln!(text, "{verdict} {}: {skipped}", suite.name);
+            failed += u64::from(is_ci);
+        }
+    }
+    for Finished { name, results, error, .. } in failures() {
+        let mut failure = |what: &str, selection: &str| {
+            let repeat = format!("{command} {name} {selection}");
+            let _ = writeln!(text, "FAILED {name}: {what}\n    {}", repeat.trim_end());
+        };
+        results.failures.iter().for_each(|test| failure(&test.name, &test.selection));
+        if results.failures.is_empty() {
+            failure(error.as_deref().unwrap_or("tests failed"), "");
+        }
+    }
+    let passed: u64 = finished.iter().map(|suite| suite.results.passed).sum();
+    (text + &format!("{passed} passed, {failed} failed"), failed)
+}
+
+fn verdict(results: &Results) -> &'static str {
+    match (results.failed, results.passed, results.skipped.is_empty()) {
+        (1.., _, _) => "FAILED",
+        (0, 0, false) => "skipped",
+        (0, _, false) => "partly skipped",
+        (0, _, true) => "ok",
+    }
+}
+
+fn minutes(time: Duration) -> String {
+    format!("{}:{:02}", time.as_secs() / 60, time.as_secs() % 60)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn run(suites: &[Suite], is_ci: bool) -> (String, u64) {
+        let session = Session::new("cargo xtask", &[]);
+        session.run_all(suites, 1);
+        report(&lock(&session.finished), session.command, Duration::ZERO, is_ci)
+    }
+
+    fn shell(t: &Runner, script: &str) -> Result {
+        t.run("sh", "-c", &[script])
+    }
+
+    #[test]
+    fn a_failed_test_is_printed_with_the_command_that_repeats_it() {
+        let fails = suite("a/b", &[], "", |t, _| shell(t, "echo 'FAIL seed 7'; echo 'repeat: -seed 7'; exit 1"));
+        let (text, failed) = run(&[fails, suite("c", &[], "", |_, _| Ok(()))], false);
+        assert!(text.ends_with("FAILED a/b: seed 7\n    cargo xtask a/b -seed 7\n1 passed, 1 failed"), "{text}");
+        assert_eq!(failed, 1);
+    }
+
+    #[test]
+    fn either_the_exit_code_or_the_totals_fail_a_suite() {
+        let exits = suite("a", &[], "", |t, _| shell(t, "echo 3 passed, 0 failed; exit 1"));
+        let counts = suite("b", &[], "", |t, _| shell(t, "echo 1 passed, 2 failed"));
+        assert_eq!(run(&[exits, counts], false).1, 3);
+    }
+
+    #[test]
+    fn a_skipped_suite_is_named_with_its_need_and_fails_only_in_ci() {
+        let skipped = [suite("a", const { &[needs::tests::IMPOSSIBLE] }, "", |_, _| panic!("it must not run"))];
+        let (text, failed) = run(&skipped, false);
+        assert!(text.ends_with("SKIPPED a: needs a unicorn\n0 passed, 0 failed") && failed == 0, "{text}");
+        assert_eq!(run(&skipped, true).1, 1);
+    }
+}
