@@ -11,6 +11,7 @@ import hashlib
 import os
 import pathlib
 import re
+import shutil
 import signal
 import subprocess
 
@@ -38,7 +39,9 @@ AbortSignal.timeout = () => {
   return Object.assign(control.signal, { expire: () => control.abort(new DOMException("", "TimeoutError")) });
 };
 """
-CHROMIUM = {"executable_path": "/usr/bin/chromium", "args": ["--no-sandbox", f"--host-resolver-rules={NAMES}"]}
+# The headless shell needs half the processor time of the whole browser.
+BROWSER = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+CHROMIUM = {"executable_path": BROWSER, "args": ["--no-sandbox", f"--host-resolver-rules={NAMES}"]}
 KINDS = {".js": "text/javascript", ".css": "text/css", ".svg": "image/svg+xml"}
 
 

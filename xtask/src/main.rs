@@ -65,7 +65,7 @@ Proofs:
   latency           the tests that measure a time, with their limits on it; needs an idle machine
   properties        the property tests of the state machine, with twenty new seeds
   steps             counts the steps of every call, with 100,000 things of every kind
-  members           10,000 simulated clusters: an hour or more
+  members           2,000 simulated members and 10,000 clusters: an hour or more
   faults            three real members under every fault, for half an hour
   kills             500 rounds of kill -9 under load by the real etcd client
   etcd              1,000 seeds of `diff-etcd`

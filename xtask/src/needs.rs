@@ -24,7 +24,8 @@ const fn need(name: &'static str, probe: &'static str, packages: &'static str) -
     Need { name, version: None, probe, packages }
 }
 
-pub(crate) const CHROMIUM: Need = need("Chromium", "chromium --version", "chromium");
+pub(crate) const CHROMIUM: Need =
+    need("Chromium", "command -v chromium-headless-shell || command -v chromium", "chromium-headless-shell");
 pub(crate) const CLICKHOUSE: Need = need("ClickHouse", "command -v clickhouse-server", "clickhouse-server");
 pub(crate) const CURL: Need = need("curl", "command -v curl", "curl");
 pub(crate) const DIG: Need = need("dig", "command -v dig", "bind9-dnsutils");
@@ -108,6 +109,11 @@ pub(crate) fn parse(reason: &str) -> Result<Vec<&'static Need>> {
     })
 }
 
+/// Installs its arguments. A package that this system does not offer must not block the others.
+const INSTALL: &str = r#"apt-get update -qq
+    offered=$(for package; do apt-get install -qq --simulate "$package" > /dev/null && echo "$package"; done)
+    DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends $offered"#;
+
 /// Lists the system packages that are missing, and installs them if that is allowed.
 pub(crate) fn install(needs: &[&Need]) {
     let mut missing: Vec<&Need> = Vec::new();
@@ -123,11 +129,6 @@ pub(crate) fn install(needs: &[&Need]) {
     for need in &missing {
         println!("  {:<18} {}", need.description(), need.packages);
     }
-    let packages: Vec<&str> = missing.iter().map(|need| need.packages).collect();
-    let script = format!(
-        "apt-get update -qq; DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends {}",
-        packages.join(" ")
-    );
     let is_root = ROOT.probe();
     let refusal = if !succeeds("command -v apt-get") {
         Some("this system has no apt")
@@ -141,9 +142,10 @@ pub(crate) fn install(needs: &[&Need]) {
     if let Some(reason) = refusal {
         return println!("Installing no system packages: {reason}. Suites that need them are skipped.");
     }
-    let words = ["sudo", "sh", "-c", &script];
+    let words = ["sudo", "sh", "-c", INSTALL, "sh"];
     let words = if is_root { &words[1..] } else { &words[..] };
-    if !Command::new(words[0]).args(&words[1..]).status().is_ok_and(|status| status.success()) {
+    let packages = missing.iter().flat_map(|need| need.packages.split(' '));
+    if !Command::new(words[0]).args(&words[1..]).args(packages).status().is_ok_and(|status| status.success()) {
         println!("The installation failed. Suites that need these packages are skipped.");
     }
 }

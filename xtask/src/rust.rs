@@ -44,7 +44,8 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("objects", &[GO], "", |t, args| {
         t.cargo(&format!("test --test objects {WORKSPACE} -- --include-ignored"), args)
     }),
-    SIM.named("members").with_args("cluster --seeds 10000"),
+    SIM.named("members/alone").with_args("member --seeds 2000"),
+    SIM.named("members/cluster").with_args("cluster --seeds 10000"),
 ];
 
 /// Runs the property tests with the seeds in `args`, or with twenty new ones.

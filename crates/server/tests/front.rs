@@ -1014,8 +1014,14 @@ async fn waiting_calls_and_their_headers_are_counted() {
 async fn what_a_stream_does_not_read_is_counted() {
     let config = FrontConfig { buffer_bytes_max: 4 << 20, outgoing_bytes_max: 1 << 10, ..FrontConfig::default() };
     let server = start_with(config, true).await;
-    let stream = TcpStream::connect(server.address).await.unwrap();
-    let (client, connection) = h2::client::handshake(stream).await.unwrap();
+    let (from_server, mut to_server) = TcpStream::connect(server.address).await.unwrap().into_split();
+    // The server closes while the client still sends. A failed write must not hide its last frame.
+    let (mut written, writer) = tokio::io::simplex(64 << 10);
+    tokio::spawn(async move {
+        let _ = tokio::io::copy(&mut written, &mut to_server).await;
+        tokio::io::copy(&mut written, &mut tokio::io::sink()).await
+    });
+    let (client, connection) = h2::client::handshake(tokio::io::join(from_server, writer)).await.unwrap();
     let connection = tokio::spawn(connection);
     let mut client: SendRequest<Bytes> = client.ready().await.unwrap();
     let mut open = Vec::new();

@@ -56,12 +56,12 @@ enum Case {
 
 /// How many seeds CI runs: always the same ones, and new ones after each change of the project.
 const CI: [(Case, u64, u64); 9] = [
-    (Case::Member, 500, 150),
+    (Case::Member, 200, 50),
     (Case::Crash, 250, 0),
     (Case::List, 150, 0),
     (Case::Fuzz, 60, 0),
     (Case::Liar, 80, 0),
-    (Case::Cluster, 200, 60),
+    (Case::Cluster, 100, 30),
     (Case::Grow, 100, 0),
     (Case::Tree, 20, 20),
     (Case::Consul, 20, 20),
