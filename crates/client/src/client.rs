@@ -310,6 +310,12 @@ impl Client {
         until.min(began + if leaderless { LEADERLESS_FOR } else { REFUSED_FOR })
     }
 
+    /// Whether a try that began then, and got no response, has timed out. Its member may only be
+    /// busy, so that is not a reason to fail fast.
+    fn is_slow(&self, began: Instant) -> bool {
+        began.elapsed() >= self.inner.options.connect_timeout
+    }
+
     /// Whether to fail fast, because no server has ever answered.
     fn is_in_a_hurry(&self) -> bool {
         self.inner.options.fail_fast && !self.inner.answered.load(Ordering::Relaxed)
@@ -438,12 +444,15 @@ impl Client {
     {
         let (began, mut pause) = (Instant::now(), BACKOFF_MIN);
         loop {
+            let asked_at = Instant::now();
             let error = match ask().await {
                 Err(error) if is_unavailable(&error) => error,
                 done => return done,
             };
             self.no_member_answered(&error.why());
-            if Instant::now() + pause >= self.give_up_at(began, until, error.code() == Some(Code::NoQuorum)) {
+            let leaderless = error.code() == Some(Code::NoQuorum);
+            let is_slow = !leaderless && self.is_slow(asked_at);
+            if Instant::now() + pause >= if is_slow { until } else { self.give_up_at(began, until, leaderless) } {
                 return Err(error);
             }
             sleep(pause).await;
@@ -455,12 +464,14 @@ impl Client {
     async fn call(&self, plan: Plan, path: &'static str, body: Bytes) -> Result<Bytes, Error> {
         let call = Call { path, body, waits: plan.try_timeout.is_none() };
         let mut tries = Tries { plan, sent: false, why: String::new(), refusals: 0, silences: 0, pause: BACKOFF_MIN };
-        let mut began = Instant::now();
+        let began = Instant::now();
         self.log_in(plan.until).await?;
         loop {
             let (sent_at, turn) = (Instant::now(), self.inner.pipeline.turn());
             let until = plan.try_timeout.map_or(plan.until, |time| plan.until.min(sent_at + time));
-            match timeout_at(until, self.send(call.clone())).await {
+            let outcome = timeout_at(until, self.send(call.clone())).await;
+            let is_slow = !matches!(outcome, Ok(Ok(_))) && self.is_slow(sent_at);
+            match outcome {
                 Ok(Ok(Answer { result: Err(error), link })) => {
                     let problem = Problem::from(error);
                     if problem.code == Code::NoQuorum {
@@ -482,13 +493,7 @@ impl Client {
                     self.member_answered();
                     return Ok(message);
                 }
-                Ok(Err(Undelivered::NotSent(why))) => {
-                    // A member that is slow to connect has not refused, so do not fail fast.
-                    if sent_at.elapsed() >= self.inner.options.connect_timeout {
-                        began = Instant::now();
-                    }
-                    tries.why = why;
-                }
+                Ok(Err(Undelivered::NotSent(why))) => tries.why = why,
                 Ok(Err(Undelivered::Refused(problem))) => return Err(tries.refused(*problem)),
                 Ok(Err(Undelivered::Broken(why))) => tries.lost(why),
                 Err(_) => {
@@ -508,7 +513,8 @@ impl Client {
             // If the change may have been applied, use the whole time: only an answer shows the
             // outcome.
             let unclear = tries.sent && plan.changes;
-            let until = if unclear { plan.until } else { self.give_up_at(began, plan.until, tries.refusals > 0) };
+            let until =
+                if unclear || is_slow { plan.until } else { self.give_up_at(began, plan.until, tries.refusals > 0) };
             // A try with too little time would turn a known outcome into an unknown one.
             let least = if unclear { Duration::ZERO } else { self.timeout() / 10 };
             let next = Instant::now() + tries.pause;

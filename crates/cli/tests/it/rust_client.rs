@@ -289,18 +289,23 @@ async fn a_failed_release_continues_in_the_background() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_client_in_a_hurry_waits_for_a_slow_server() {
     let server = Server::start(&[]);
-    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let options = ClientOptions::default().timeout(LIMIT).connect_timeout(Duration::from_millis(300)).fail_fast();
-    let client = Client::with_options([listener.local_addr().unwrap().to_string()], options).unwrap();
-    let address = server.address.clone();
-    tokio::spawn(async move {
-        let _silent = listener.accept().await.unwrap();
-        while let Ok((mut near, _)) = listener.accept().await {
-            let mut far = tokio::net::TcpStream::connect(&address).await.unwrap();
-            tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
-        }
-    });
-    client.put("k", "v").await.unwrap();
+    let slow = async || {
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let options = ClientOptions::default().timeout(LIMIT).connect_timeout(Duration::from_millis(300)).fail_fast();
+        let client = Client::with_options([listener.local_addr().unwrap().to_string()], options).unwrap();
+        let address = server.address.clone();
+        tokio::spawn(async move {
+            let _silent = [listener.accept().await.unwrap(), listener.accept().await.unwrap()];
+            while let Ok((mut near, _)) = listener.accept().await {
+                let mut far = tokio::net::TcpStream::connect(&address).await.unwrap();
+                tokio::spawn(async move { tokio::io::copy_bidirectional(&mut near, &mut far).await });
+            }
+        });
+        client
+    };
+    slow().await.put("k", "v").await.unwrap();
+    // Queries take another path than changes.
+    slow().await.lock_info("l").await.unwrap();
 }
 
 /// A paused leader may still believe that it leads.
