@@ -331,7 +331,7 @@ pub(crate) async fn name_sessions(common: &Common, mut failure: Failure) -> Fail
     let Some((before, number, after)) = session_in(&failure.message) else { return failure };
     let request = v1::SessionGetRequest { id: number, ..Default::default() };
     let lookup = async { common.client().ok()?.read(request).await.ok()?.session };
-    if let Ok(Some(session)) = tokio::time::timeout(Duration::from_secs(1), lookup).await {
+    if let Ok(Some(session)) = tokio::time::timeout(common.stretched(Duration::from_secs(1)), lookup).await {
         let who = crate::waiting::who(&session.metadata, &session.name, session.id);
         failure.message = format!("{before}{who}{after}");
     }

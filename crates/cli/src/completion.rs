@@ -4,22 +4,24 @@
 //! and `clap_complete` returns what can follow. So new flags need no new script.
 //!
 //! Names of locks, queues and so on come from the server. This module runs the `list` commands with
-//! the connection flags of the unfinished line, for at most a second. If no server answers, there
-//! are no names, and no message that would disturb the line.
+//! the connection flags of the unfinished line, by default for at most a second. If no server
+//! answers, there are no names, and no message that would disturb the line.
 
 use std::ffi::{OsStr, OsString};
 use std::path::Path;
 use std::process::{Command, ExitCode, Stdio};
+use std::time::Duration;
 
 use clap_complete::engine::{ArgValueCompleter, CompletionCandidate};
 use clap_complete::env::{CompleteEnv, Shells};
 
-use crate::common::{Done, print_raw};
-use crate::connection::flags_for_completion;
+use crate::common::{Done, duration, print_raw};
+use crate::connection::{flags_for_completion, stretched};
 
 /// The scripts set this variable to the name of their shell. `COMPLETE`, which other programs use,
 /// may already be set.
 const VARIABLE: &str = "_TENURE_COMPLETE";
+const TIMEOUT: &str = "TENURE_COMMAND_TIMEOUT";
 
 /// Values that are names on the server: the name of the value in the help, the commands that have
 /// it, and the command that lists the names. The first match counts.
@@ -102,15 +104,32 @@ fn names(list: &str, begun: &OsStr) -> Vec<CompletionCandidate> {
     if !list.contains("--output") {
         command.args(["--output", "name"]);
     }
-    let answer = command.env("TENURE_COMMAND_TIMEOUT", "800ms").stdin(Stdio::null()).stderr(Stdio::null()).output();
+    let limit = time_limit(&std::env::var(TIMEOUT).unwrap_or_default());
+    let answer = command.env(TIMEOUT, limit).stdin(Stdio::null()).stderr(Stdio::null()).output();
     let answer = answer.map(|answer| answer.stdout).unwrap_or_default();
     let names = String::from_utf8_lossy(&answer);
     let fitting = names.lines().filter(|name| name.starts_with(begun) && is_plain(name));
     fitting.map(CompletionCandidate::new).collect()
 }
 
+/// The timeout of a tab, from that of other commands.
+fn time_limit(command_timeout: &str) -> String {
+    let limit = stretched(Duration::from_millis(800), duration(command_timeout).unwrap_or_default());
+    format!("{}ms", limit.as_millis())
+}
+
 /// Whether a shell reads the name as one plain word. Other users may have chosen it, and `$(...)`
 /// in a line would run.
 fn is_plain(name: &str) -> bool {
     !name.starts_with('-') && name.chars().all(|c| c.is_alphanumeric() || "-_./:=,@+%".contains(c))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_tab_has_a_shorter_timeout_than_a_command() {
+        assert_eq!(["", "soon", "1s", "5s", "10s"].map(time_limit), ["800ms", "800ms", "800ms", "800ms", "1600ms"]);
+    }
 }

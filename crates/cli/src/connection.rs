@@ -184,6 +184,11 @@ pub(crate) fn flags_for_completion(line: &[OsString]) -> Option<Vec<String>> {
     Some(flags.map(|(flag, given)| format!("--{flag}={}", given.value)).collect())
 }
 
+/// See [`Common::stretched`].
+pub(crate) fn stretched(limit: Duration, command_timeout: Duration) -> Duration {
+    limit.mul_f64((command_timeout.as_secs_f64() / 5.0).clamp(1.0, 60.0))
+}
+
 // ---- From flags, variables and a context to a connection ----
 
 /// Commands that use no server, or only one of their own. `migrate` connects to an etcd, which must
@@ -352,7 +357,7 @@ impl Common {
     /// Stretches a short time limit by the factor by which `--command-timeout` exceeds its default.
     /// Otherwise a slow server would not get the last request of a command, such as a release.
     pub(crate) fn stretched(&self, limit: Duration) -> Duration {
-        limit.mul_f64((self.command_timeout.as_secs_f64() / 5.0).clamp(1.0, 60.0))
+        stretched(limit, self.command_timeout)
     }
 
     /// A client for a command that does one thing. Its first request fails quickly if it reaches no

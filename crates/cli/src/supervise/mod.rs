@@ -892,6 +892,48 @@ mod tests {
         assert_eq!((code(3 << 8), code(15)), (3, 143));
     }
 
+    #[test]
+    fn a_command_is_warned_before_its_deadline_and_killed_at_it() {
+        const HOUR: Duration = Duration::from_secs(3_600);
+        // This line has no keeper, so it collects the orders.
+        let line = Line::open(UnixStream::pair().unwrap().0);
+        let mut command = Command {
+            words: Vec::new(),
+            keeper: std::process::Command::new("true"),
+            standing: Box::new(|| Standing::Free),
+            grace: None,
+            warning: Signal::TERM,
+            has_terminal: false,
+            leftovers: Leftovers::End,
+            input: None,
+            taps: [None, None],
+        };
+        let mut warden = Warden {
+            line: &line,
+            keeper: command.keeper.spawn().unwrap(),
+            command,
+            grace: HOUR,
+            course: Course::Running,
+            stopped: None,
+            group: None,
+            status: None,
+            wait_is_reported: false,
+        };
+        warden.keeper.wait().unwrap();
+        let mut check = |left: Duration| {
+            let deadline = BootTime::now().plus(left);
+            warden.command.standing = Box::new(move || Standing::Until(deadline));
+            (warden.check(), locked(&line.early).clone().unwrap())
+        };
+        assert_eq!(check(2 * HOUR), (CHECK_EVERY, Vec::new()));
+        let warned = [Signal::TERM, Signal::CONT].map(order);
+        assert_eq!(check(HOUR), (CHECK_EVERY, warned.to_vec()));
+        let (pause, orders) = check(CHECK_EVERY / 2);
+        assert!(pause <= CHECK_EVERY / 2 || orders.contains(&KILL_ALL), "it sleeps past the deadline");
+        assert_eq!(check(Duration::ZERO).1, [&warned[..], &[KILL_ALL]].concat());
+        line.close();
+    }
+
     /// A pipe whose reader stalls before each read, like a thread on a busy machine.
     struct Stalling(io::PipeReader);
 

@@ -4,10 +4,10 @@ use std::path::Path;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use crate::common::{Server, TENURE, assert_fast, isolated, ok, run, wait_for};
+use crate::common::{Server, TENURE, assert_fast, isolated, ok, run};
 
 /// The completions that bash offers for the last word of a line.
-fn offered(endpoint: &str, line: &str) -> Vec<String> {
+fn offered(endpoint: &str, command_timeout: &str, line: &str) -> Vec<String> {
     // The script calls `tenure` by its name.
     let folder = Path::new(TENURE).parent().unwrap().display();
     let ask = r#"
@@ -22,22 +22,10 @@ fn offered(endpoint: &str, line: &str) -> Vec<String> {
     let here = tempfile::tempdir().unwrap();
     let mut bash = Command::new("bash");
     bash.args(["-c", ask]).current_dir(here.path()).env("LINE", line).env("PATH", path);
-    // A tab has its own time limit. If it used this one, a test without a server would hang.
-    let output = run(isolated(&mut bash).env("TENURE_ENDPOINTS", endpoint).env("TENURE_COMMAND_TIMEOUT", "1h"), "");
+    bash.env("TENURE_ENDPOINTS", endpoint).env("TENURE_COMMAND_TIMEOUT", command_timeout);
+    let output = run(isolated(&mut bash), "");
     assert!(output.stderr.is_empty(), "{line}: {output:?}");
     String::from_utf8(output.stdout).unwrap().split_whitespace().map(str::to_owned).collect()
-}
-
-/// The same from a server that is up. A tab gives up on names after 800 ms, which a busy machine
-/// can exceed, so only a result that has names or came sooner counts.
-fn offered_in_time(endpoint: &str, line: &str) -> Vec<String> {
-    let mut words = Vec::new();
-    wait_for(&format!("names for `{line}`"), || {
-        let began = Instant::now();
-        words = offered(endpoint, line);
-        !words.is_empty() || began.elapsed() < Duration::from_millis(800)
-    });
-    words
 }
 
 #[test]
@@ -48,7 +36,7 @@ fn a_tab_offers_commands_flags_and_names_of_the_server() {
         ok(address, &["queue", "put", queue, "x"]);
     }
     ok(address, &["put", "greeting", "hello"]);
-    let check = |line: &str, expected: &[&str]| assert_eq!(offered_in_time(address, line), expected, "{line}");
+    let check = |line: &str, expected: &[&str]| assert_eq!(offered(address, "1h", line), expected, "{line}");
     check("tenure que", &["queue"]);
     check("tenure queue red", &["redrive"]);
     check("tenure lock --non", &["--nonblock"]);
@@ -61,7 +49,7 @@ fn a_tab_offers_commands_flags_and_names_of_the_server() {
     check("tenure lock jobs/", &["jobs/nightly"]);
     // The line itself may name the endpoints.
     let line = format!("tenure queue jobs --endpoints {address} re");
-    assert_eq!(offered_in_time("127.0.0.1:1", &line), ["reports"]);
+    assert_eq!(offered("127.0.0.1:1", "1h", &line), ["reports"]);
 }
 
 #[test]
@@ -70,8 +58,10 @@ fn without_a_server_a_tab_is_quick_and_silent() {
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     for endpoint in ["127.0.0.1:1".to_owned(), silent.local_addr().unwrap().to_string()] {
         let asked = Instant::now();
-        assert!(!offered(&endpoint, "tenure queue work ").iter().any(|word| !word.starts_with('-')));
-        assert_fast("a tab", asked.elapsed(), Duration::from_secs(10));
+        // A tab has its own time limit. If it used the one in the line, it would hang.
+        let words = offered(&endpoint, "5s", "tenure --command-timeout 1h queue work ");
+        assert!(!words.iter().any(|word| !word.starts_with('-')));
+        assert_fast("a tab", asked.elapsed(), Duration::from_secs(4));
     }
 }
 

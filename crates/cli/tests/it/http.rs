@@ -222,7 +222,13 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
     let blocks = examples.iter().enumerate().map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
     // The page reads streams for a second. A busy machine may need longer for their first events.
-    let script = script.replace("curl -N -m 1 ", "curl -N -m 4 ");
+    let until_synced = r#"until_synced() {
+        mkfifo stream
+        curl -N "$@" >stream &
+        { sed /SYNCED/q; kill $!; wait $! 2>/dev/null; } <stream
+        rm stream
+    }"#;
+    let script = format!("{until_synced}\n{}", script.replace("curl -N -m 1 ", "until_synced "));
     let mut shell = Command::new("sh");
     isolated(&mut shell).args(["-c", &script]).current_dir(folder).env("CURL_HOME", folder).stdin(Stdio::null());
     assert!(shell.status().unwrap().success(), "the commands failed: are curl and jq installed?");
@@ -230,7 +236,7 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
     for (n, example) in examples.iter().enumerate() {
         let printed = |kind: &str| fs::read_to_string(folder.join(format!("{n}.{kind}"))).unwrap();
         let (out, err) = (printed("out"), printed("err"));
-        assert!(err.is_empty() || err.contains("timed out"), "{}\n{err}", example.commands);
+        assert!(err.is_empty(), "{}\n{err}", example.commands);
         let answer = formatted(&out, !has_header);
         has_header |= answer.contains("\"header\"");
         let is_same = masked(&answer) == masked(example.answer);

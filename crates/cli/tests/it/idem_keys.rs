@@ -1,7 +1,7 @@
 //! Idempotency keys of a real axum service over a real server.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::{Answer, LIMIT, Server, http};
@@ -51,13 +51,18 @@ async fn serve(layer: IdempotencyLayer, orders: Arc<Orders>) -> String {
     address
 }
 
-/// Sends a request, and repeats it while its key is in flight, as a client must: if the server is
-/// slow, the layer passes a response on before it is stored.
+/// The layer passes a response on before it is stored only after it has waited this long.
+const STORE_WAIT: Duration = Duration::from_secs(5);
+/// Whether a response has taken [`STORE_WAIT`].
+static HAS_STALLED: AtomicBool = AtomicBool::new(false);
+
+/// Sends a request once. Only after a stall, it repeats it while its key is in flight.
 async fn ask(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> Answer {
     let began = Instant::now();
     loop {
         let response = send(address, method, path, headers, body).await;
-        if response.status != 409 || kind(&response) != "in-flight" || began.elapsed() > LIMIT {
+        let is_in_flight = response.status == 409 && kind(&response) == "in-flight";
+        if !is_in_flight || !HAS_STALLED.load(Ordering::SeqCst) || began.elapsed() > LIMIT {
             return response;
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
@@ -66,7 +71,10 @@ async fn ask(address: &str, method: &'static str, path: &'static str, headers: &
 
 async fn send(address: &str, method: &'static str, path: &'static str, headers: &str, body: &str) -> Answer {
     let (address, headers, body) = (address.to_owned(), format!("x-user: alice\r\n{headers}"), body.to_owned());
-    tokio::task::spawn_blocking(move || http(&address, method, path, &headers, body.as_bytes()).unwrap()).await.unwrap()
+    let began = Instant::now();
+    let response = tokio::task::spawn_blocking(move || http(&address, method, path, &headers, body.as_bytes())).await;
+    HAS_STALLED.fetch_or(began.elapsed() >= STORE_WAIT, Ordering::SeqCst);
+    response.unwrap().unwrap()
 }
 
 /// An answer with its headers.

@@ -96,7 +96,7 @@ mod arriving {
 
     use rustix::process::{Pid, Signal, kill_process};
 
-    use crate::common::{LIMIT, Server, TENURE, free_address, has_time_limits, http, isolated, wait_for};
+    use crate::common::{LIMIT, Server, TENURE, free_address, http, isolated, wait_for};
 
     /// The first bytes of an HTTP/2 client.
     const PREFACE: &str = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\u{4}\0\0\0\0\0";
@@ -150,18 +150,22 @@ mod arriving {
     fn others_are_served_while_a_large_request_is_read() {
         let server = Server::start(&[]);
         let large = format!(r#"{{"key":"{}"}}"#, "A".repeat(2 << 20));
-        let small = r#"{"key":"a","value":"b"}"#;
-        let mut served = 0;
-        std::thread::scope(|scope| {
-            let requests = scope.spawn(|| (0..5).map(|_| server.post("/v3/kv/put", &large).status).collect::<Vec<_>>());
-            while !requests.is_finished() {
-                assert_eq!(server.post("/v1/kv:put", small).status, 200);
-                served += 1;
-            }
-            assert_eq!(requests.join().unwrap(), [400; 5]);
+        let head = format!("POST /v3/kv/put HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", large.len());
+        let (most, last) = large.split_at(large.len() - 1);
+        // Which request is faster depends on the scheduler. But if the large one blocked the
+        // network, several others in a row would never overtake it.
+        wait_for("others to overtake a large request", || {
+            let mut stream = send(&server, &format!("{head}{most}"));
+            assert_eq!(server.post("/v1/kv:put", r#"{"key":"a","value":"b"}"#).status, 200);
+            stream.write_all(last.as_bytes()).unwrap();
+            (0..5).for_each(|_| assert_eq!(server.get("/livez").status, 200));
+            let is_overtaken = rustix::io::ioctl_fionread(&stream).unwrap() == 0;
+            let mut status = [0; 12];
+            stream.set_read_timeout(Some(LIMIT)).unwrap();
+            stream.read_exact(&mut status).unwrap();
+            assert_eq!(&status, b"HTTP/1.1 400");
+            is_overtaken
         });
-        // On a busy machine, the number depends on which process gets a processor.
-        assert!(!has_time_limits() || served > 10, "{served}");
     }
 
     #[test]
@@ -397,7 +401,7 @@ mod watchers {
         assert_fast("a put of another client", worst, Duration::from_secs(1));
 
         let mut received = BTreeMap::new();
-        while received.values().sum::<usize>() < 60 {
+        while received.values().sum::<usize>() < 300 {
             let answer: pb::WatchResponse = watch.read().await;
             assert!(answer.events.iter().all(|event| event.kv.as_ref().unwrap().value.len() == MIB));
             *received.entry(answer.watch_id).or_default() += answer.events.len();
@@ -428,7 +432,7 @@ mod watchers {
         assert!(grown < 200 << 20, "{} MiB more", grown >> 20);
         assert!(metric(&server.address, "tenure_buffer_bytes{what=\"watch\"}") < 64e6);
         // Each watcher gets every event once it reads.
-        for watch in &mut watches[..4] {
+        for watch in &mut watches[..20] {
             assert!(watch.read::<pb::WatchResponse>().await.created);
             let mut revisions = Vec::new();
             while revisions.len() < PUTS as usize {

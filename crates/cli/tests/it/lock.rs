@@ -262,6 +262,7 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
     let (parent, child) = (server.await_file("pid"), server.await_file("pid.child"));
     let killed_at = Instant::now();
     server.kill();
+    let lease_end = SystemTime::UNIX_EPOCH.elapsed().unwrap() + Duration::from_secs(8);
     assert_eq!(job.wait(), Some(76));
     // The last renewal was sent before the server was killed. Of its 8 s, 7.12 s can be used. At
     // its end the program also tries to end the session.
@@ -270,6 +271,8 @@ fn without_a_server_the_command_is_warned_and_then_killed_before_the_lease_ends(
     assert!(!lives(&parent) && !lives(&child));
     let (warned, alive) = (last_time(&server.read("warned")), last_time(&server.read("alive")));
     assert!(warned < alive, "the warning comes while there is time left");
+    // The margin is for a supervisor that gets no processor. A unit test checks the exact moment.
+    assert!(alive < lease_end + Duration::from_secs(5), "it ran {:?} after its lease", alive - lease_end);
     assert_fast("the kill after the warning", alive - warned, Duration::from_millis(3_200));
 }
 

@@ -70,7 +70,7 @@ fn ready((mut members, cluster): (Vec<Member>, String)) -> (Vec<Member>, String)
 }
 
 /// Three ready members with the default election timeout, and the value of their `--cluster` flag.
-pub(crate) fn three() -> (Vec<Member>, String) {
+fn three() -> (Vec<Member>, String) {
     ready(begin_three(QUICK_ELECTION, |_| Vec::new()))
 }
 

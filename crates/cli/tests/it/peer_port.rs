@@ -17,6 +17,10 @@ const WELCOME: u8 = 2;
 const REFUSED: u8 = 3;
 const MESSAGE: u8 = 4;
 
+/// A member's time limits for the first byte of a connection, and for its whole handshake.
+const SILENCE_MAX: Duration = Duration::from_secs(1);
+const HANDSHAKE_MAX: Duration = Duration::from_secs(3);
+
 fn crc32c(bytes: &[u8]) -> u32 {
     !bytes.iter().fold(!0, |crc: u32, byte| {
         (0..8).fold(crc ^ u32::from(*byte), |crc, _| crc >> 1 ^ if crc & 1 == 1 { 0x82f6_3b78 } else { 0 })
@@ -31,23 +35,24 @@ fn frame(kind: u8, body: &[u8]) -> Vec<u8> {
 /// Sends a hello and `more` to a member, and returns the kind and the body of its response.
 fn knock(member: &Member, hello: &Hello, more: &[u8]) -> (TcpStream, u8, Vec<u8>) {
     let bytes = [b"TNRP\x01\0\0\0", &frame(HELLO, &hello.encode())[..], more].concat();
-    let attempt = || -> std::io::Result<_> {
-        let mut stream = TcpStream::connect(&member.peer)?;
-        stream.set_read_timeout(Some(LIMIT))?;
-        stream.write_all(&bytes)?;
+    let first = Instant::now();
+    loop {
+        let began = Instant::now();
+        let mut stream = TcpStream::connect(&member.peer).unwrap();
+        stream.set_read_timeout(Some(LIMIT)).unwrap();
+        let written = stream.write_all(&bytes);
+        let silence = began.elapsed();
         let mut head = [0; 9];
-        stream.read_exact(&mut head)?;
+        if let Err(error) = written.and_then(|()| stream.read_exact(&mut head)) {
+            // A member closes the connection if the test or the member itself has stalled.
+            let has_stalled = silence >= SILENCE_MAX || began.elapsed() >= HANDSHAKE_MAX;
+            assert!(has_stalled && first.elapsed() < LIMIT, "no response to the hello: {error}");
+            continue;
+        }
         let mut body = vec![0; u32::from_le_bytes(*head.first_chunk().unwrap()) as usize];
-        stream.read_exact(&mut body)?;
-        Ok((stream, head[8], body))
-    };
-    // A member closes a connection that is silent for a second, as this one is if the test stalls.
-    let mut response = None;
-    wait_for("a response to the hello", || {
-        response = attempt().ok();
-        response.is_some()
-    });
-    response.unwrap()
+        stream.read_exact(&mut body).unwrap();
+        return (stream, head[8], body);
+    }
 }
 
 fn number(out: &mut Vec<u8>, mut n: u64) {

@@ -1,5 +1,6 @@
 //! Queues on the command line, over HTTP and with the Rust client, against a real server.
 
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -91,7 +92,11 @@ fn a_queue_spares_what_its_jobs_call() {
 }
 
 fn receivers(server: &Server) -> u64 {
-    let answer = server.get("/v1/queues/q");
+    receivers_of(server, "q")
+}
+
+fn receivers_of(server: &Server, queue: &str) -> u64 {
+    let answer = server.get(&format!("/v1/queues/{queue}"));
     let body: Value = serde_json::from_str(&answer.body).unwrap_or_default();
     body["queue"]["receivers"].as_str().and_then(|n| n.parse().ok()).unwrap_or(0)
 }
@@ -120,19 +125,23 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
         "read -r line; [ \"$line\" = fail ] && {{ echo broken >&2; exit 3; }}; echo \"$line $TENURE_ATTEMPT\" >> {}",
         out.display()
     );
+    // If the waits of the worker only timed out, this earlier one would be over, too.
+    ok(at, &["queue", "configure", "canary"]);
+    let _canary = waiting(at, "canary");
+    wait_for("the canary", || receivers_of(&server, "canary") == 1);
     let mut worker = worker(at, &["-j", "2", "--", "sh", "-c", &script]);
     wait_for("the jobs", || count(at, "done") == 2 && count(at, "dead") == 1);
+    wait_for("its waits", || receivers(&server) > 0);
+    worker.signal(Signal::TERM);
+    assert_eq!(worker.wait(), Some(0));
+    wait_for("no receiver", || receivers(&server) == 0);
+    assert_eq!(receivers_of(&server, "canary"), 1, "the waits end with their worker");
     let mut lines: Vec<String> = std::fs::read_to_string(&out).unwrap().lines().map(str::to_owned).collect();
     lines.sort();
     assert_eq!(lines, ["one 1", "two 1"]);
     let dead = json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"].clone();
     assert_eq!(dead[0]["attempt"].as_u64(), Some(2));
     assert!(dead[0]["attempts"][1]["error"].as_str().unwrap().contains("broken"), "{dead}");
-    let began = Instant::now();
-    worker.signal(Signal::TERM);
-    assert_eq!(worker.wait(), Some(0));
-    wait_for("no receiver", || receivers(&server) == 0);
-    assert_fast("the end of its waits", began.elapsed(), WAIT_MAX / 2);
 }
 
 /// A worker of the queue `q`.
@@ -389,18 +398,27 @@ async fn an_ack_goes_alone_while_its_worker_may_not_receive() {
     within_limit(taken.notified()).await;
     // The largest number of waiting receivers. One connection carries at most 4,000.
     let mut crowd = tokio::task::JoinSet::new();
+    let (opened, was_place_freed) = (Instant::now(), Arc::new(AtomicBool::new(false)));
     for _ in 0..4 {
         let client = connect(&server);
         for _ in 0..2_500 {
-            let queue = client.queue("q");
+            let (queue, was_place_freed) = (client.queue("q"), was_place_freed.clone());
             // On a busy machine, the first waits may end before the last ones have begun.
-            crowd.spawn(async move { while queue.receive().wait(WAIT_MAX).await.is_ok() {} });
+            crowd.spawn(async move {
+                while queue.receive().wait(WAIT_MAX).await.is_ok() {
+                    was_place_freed.store(true, Ordering::SeqCst);
+                }
+            });
         }
     }
     until("the list is full", async || counts(&client).await.receivers == 10_000).await;
     let began = Instant::now();
     go.notify_one();
     until("the job is done", async || counts(&client).await.done > 0).await;
+    // An ack that is stuck behind the receive gets through only when a wait of the crowd ends. If
+    // the list filled slowly, the first ones are about to end anyway.
+    let was_slow = began - opened > WAIT_MAX / 2;
+    assert!(was_slow || !was_place_freed.load(Ordering::SeqCst), "the ack has waited for a place");
     assert_fast("the ack", began.elapsed(), Duration::from_secs(5));
     stop.notify_one();
     assert_eq!(within_limit(working).await.unwrap().unwrap(), WorkDone { acked: 1, ..WorkDone::default() });

@@ -2,9 +2,9 @@
 //! hints with commands that work.
 
 use std::process::{Child, Command, Stdio};
-use std::time::{Duration, Instant};
 
 use crate::common::{Said, Server, TENURE, free_address, isolated, ok, tenure, wait_for};
+use crate::members::stable_three;
 
 /// Runs a command that would hang if it waited for its timeout.
 fn in_time(endpoints: &str, args: &[&str]) -> Said {
@@ -73,16 +73,9 @@ fn every_endpoint_is_tried_before_that() {
 
 #[test]
 fn a_missing_majority_is_reported_soon() {
-    let peers: Vec<String> = (0..3).map(|_| free_address()).collect();
-    let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
-    let begin = |n: usize| {
-        let name = format!("n{n}");
-        Server::begin(&["--name", &name, "--peer-listen", &peers[n], "--cluster", &cluster])
-    };
-    let mut members: Vec<Server> = (0..3).map(begin).collect();
-    members.iter_mut().for_each(Server::await_ready);
+    let mut members: Vec<Server> = stable_three(&[]).0.into_iter().map(|member| member.server).collect();
     let at = members[0].address.clone();
-    wait_for("the first write", || tenure(&at, &["put", "k", "v"]).code == 0);
+    ok(&at, &["put", "k", "v"]);
     members[1].kill();
     members[2].kill();
     for args in [&["put", "k", "w"][..], &["get", "k"], &["lock", "l", "true"], &["lock", "--list"]] {
@@ -145,15 +138,9 @@ fn a_wait_names_the_holder() {
         let line = waiter.errors();
         assert!(line.starts_with("waiting for ") && line.contains(&holder) && line.contains("place 1 of 1"), "{line}");
     }
-    // The server's refusal only has a session number, and the command replaces it. It spends at
-    // most a second on that, which a busy machine can exceed.
-    wait_for("a refusal that names the holder", || {
-        let began = Instant::now();
-        let stale = tenure(at, &["put", "k", "v", "--require-lock", "l:1"]);
-        let is_named = stale.err.contains("`sleep 600` (process ");
-        assert!(stale.code == 12 && (is_named || began.elapsed() >= Duration::from_secs(1)), "{}", stale.err);
-        is_named
-    });
+    // The server's refusal only has a session number, and the command replaces it.
+    let stale = tenure(at, &["--command-timeout", "1h", "put", "k", "v", "--require-lock", "l:1"]);
+    assert!(stale.code == 12 && stale.err.contains("`sleep 600` (process "), "{}", stale.err);
 }
 
 /// The commands in a hint.

@@ -77,10 +77,9 @@ fn all_members_leave_out_the_same() {
     let cluster = cluster.join(",");
     let flags =
         |n: usize| ["--name", &named_at[n].0, "--peer-listen", &named_at[n].1, "--cluster", &cluster, STABLE_LEADER];
-    // Elections do no harm to the first write, so it need not wait for a stable leader.
-    let mut servers: Vec<Server> = (0..3).map(|n| Server::begin(&flags(n)[..6])).collect();
+    let mut servers: Vec<Server> = (0..3).map(|n| Server::begin(&flags(n))).collect();
     servers.iter_mut().for_each(Server::await_ready);
-    wait_for("the first write", || tenure(&servers[0].address, &["put", "before", "1"]).code == 0);
+    ok(&servers[0].address, &["put", "before", "1"]);
     for server in &mut servers {
         server.kill();
         poison(&server.data);

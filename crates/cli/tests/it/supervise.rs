@@ -539,14 +539,22 @@ fn a_service_gets_the_signal_to_stop_without_a_server() {
     let server = Server::start(&[]);
     let run = Run::new(&server);
     let script = "trap 'echo x > stopped; exit 0' TERM; echo x > up; while :; do sleep 0.02; done";
-    let mut supervisor = Process::start(run.command(SERVICE, script).envs([DEFAULT_TIMEOUT]));
+    // The first one would hang if it waited for the server before it passed the signal on.
+    let mut patient = Process::start(run.command(SERVICE, script).env("TENURE_COMMAND_TIMEOUT", "1h"));
     run.await_file("up");
+    let other = Run::new(&server);
+    let words = ["service", "run", "other", "--port", "80"];
+    let mut hasty = Process::start(other.command(&words, script).envs([DEFAULT_TIMEOUT]));
+    other.await_file("up");
     server.freeze();
     let began = Instant::now();
-    supervisor.signal(Signal::TERM);
+    patient.signal(Signal::TERM);
+    hasty.signal(Signal::TERM);
     run.await_file("stopped");
     assert_fast("the signal", began.elapsed(), Duration::from_secs(1));
-    assert_eq!(supervisor.wait(), Some(0));
+    assert_eq!(hasty.wait(), Some(0), "it ends without the server");
+    server.thaw();
+    assert_eq!(patient.wait(), Some(0));
 }
 
 /// Long before the next renewal, which is due after a third of the ttl.

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use super::app::{App, answer};
 use super::wire::try_ask;
-use super::{Gate, at_once};
+use super::{Gate, at_once, is_whole_proof};
 use crate::common::{LIMIT, free_address, ok};
 
 /// Pseudo-random numbers from a seed.
@@ -80,8 +80,7 @@ fn pass(mut from: &TcpStream, mut to: &TcpStream, most: u64, cuts: &AtomicUsize)
 #[test]
 fn a_key_runs_once_whatever_breaks() {
     let now = std::time::UNIX_EPOCH.elapsed().unwrap().as_secs();
-    let is_whole_proof = std::env::var("GATE_PROOF").is_ok_and(|value| value == "whole");
-    let (rounds, clients, seed) = if is_whole_proof { (20, 500, now) } else { (3, 100, 1) };
+    let (rounds, clients, seed) = if is_whole_proof() { (20, 500, now) } else { (3, 100, 1) };
     let dice = Arc::new(Dice(AtomicU64::new(seed)));
     let cuts = Arc::new(AtomicUsize::new(0));
     let app = App::start({

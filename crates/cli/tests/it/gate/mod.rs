@@ -181,6 +181,11 @@ fn spawn(mut program: Command, flags: &[String], folder: &tempfile::TempDir) -> 
     isolated(&mut program).args(flags).stdin(Stdio::null()).stdout(out).stderr(log).spawn().unwrap()
 }
 
+/// Whether the tests run as a proof, with their full volumes.
+fn is_whole_proof() -> bool {
+    std::env::var("GATE_PROOF").is_ok_and(|value| value == "whole")
+}
+
 /// Calls `act` on `count` threads at the same time, and returns the results.
 fn at_once<T: Send>(count: usize, act: impl Fn(usize) -> T + Sync) -> Vec<T> {
     std::thread::scope(|scope| {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use super::app::{App, Latch, answer, charge};
 use super::wire::{Line, request};
-use super::{Gate, at_once};
+use super::{Gate, at_once, is_whole_proof};
 use crate::common::{Server, assert_fast, wait_for};
 use crate::members;
 
@@ -178,10 +178,10 @@ fn post_when_available(gate: &Gate, key: &str) -> String {
 #[test]
 fn without_a_majority_the_application_sees_no_keyed_request() {
     let app = App::charging();
-    let (mut members, cluster) = members::three();
+    let (mut members, cluster) = members::stable_three(&[]);
     let endpoints: Vec<_> = members.iter().map(|it| it.address().to_owned()).collect();
     let gate = Gate::start(&format!("http://{}", app.address), "", &["--endpoints", &endpoints.join(",")]);
-    assert_eq!(post_when_available(&gate, "before"), "201 charge 1");
+    assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1");
     members[0].server.kill();
     members[1].server.kill();
     let begun = Instant::now();
@@ -196,7 +196,7 @@ fn without_a_majority_the_application_sees_no_keyed_request() {
     members[0].begin_again(&["--cluster", &cluster]);
     members[0].server.await_ready();
     assert_eq!(post_when_available(&gate, "k"), "201 charge 3");
-    assert_eq!(post_when_available(&gate, "before"), "201 charge 1, again");
+    assert_eq!(gate.post("/charge", "before", "{}"), "201 charge 1, again");
 }
 
 /// The server with the records fails after the application has answered, but before that is stored.
@@ -313,8 +313,15 @@ fn the_key_outlives_its_answer() {
     let began = Instant::now();
     let first = gate.keyed("/charge", "k", "", "{}");
     assert!(first.has("idempotency-key-expires"), "{first:?}");
-    // Polling during this minute would only keep a core busy.
-    std::thread::sleep(Duration::from_secs(55).saturating_sub(began.elapsed()));
+    loop {
+        let result = gate.post("/charge", "k", "{}");
+        // A response that arrives before the retention can have ended must be a replay.
+        if began.elapsed() >= Duration::from_secs(59) {
+            break;
+        }
+        assert_eq!(result, "201 charge 1, again", "after {:?}", began.elapsed());
+        std::thread::sleep(Duration::from_millis(500));
+    }
     let mut result = String::new();
     wait_for("the answer to be forgotten", || {
         result = gate.post("/charge", "k", "{}");
@@ -349,7 +356,7 @@ fn an_application_that_is_away_leaves_the_key_free() {
 fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
     let app = App::charging();
     let gate = Gate::before(&app);
-    let keys = 100;
+    let keys = if is_whole_proof() { 300 } else { 100 };
     // Anonymous visitors, and callers with opaque tokens.
     let headers = |n: u64| {
         let token = if n.is_multiple_of(2) { "" } else { "Authorization: Bearer opaque\r\n" };
@@ -360,7 +367,7 @@ fn a_client_that_hangs_up_at_once_leaves_no_doubt() {
         client.send(request("POST /charge", &headers(n), b"{}")).unwrap();
         // Each client leaves slightly later than the one before, so that some leave while the key
         // is being stored.
-        std::thread::sleep(Duration::from_micros(60 * n));
+        std::thread::sleep(Duration::from_micros(6_000 * n / keys));
         client.end();
     }
     let results: Vec<_> = at_once(8, |thread| {

@@ -5,7 +5,7 @@ use std::process::Command;
 
 use super::app::{App, answer, charge};
 use super::wire::{ask, ask_http2};
-use super::{Gate, at_once};
+use super::{Gate, at_once, is_whole_proof};
 use crate::common::{ok, tenure};
 
 /// `curl -F` and browsers choose a new boundary each time.
@@ -286,7 +286,7 @@ fn one_command_settles_what_a_deploy_left() {
         _ => answer(line, 503, "", "we are being deployed"),
     });
     let gate = Gate::before(&app);
-    let keys = 150;
+    let keys = if is_whole_proof() { 500 } else { 150 };
     at_once(16, |thread| {
         for n in (thread..keys).step_by(16) {
             let refused = gate.keyed("/charge/eu", &format!("k{n}"), "X-Deploy: 1\r\n", "{}");
@@ -299,7 +299,7 @@ fn one_command_settles_what_a_deploy_left() {
     let settle = ["gate", "settle", "release", "--route", "POST /charge*", "--since", "1h", "--yes", "--answered"];
     assert_eq!(tenure(gate.records(), &[&settle[..], &["500"]].concat()).code, 19, "none of them answered 500");
     let output = ok(gate.records(), &[&settle[..], &["503"]].concat());
-    assert!(output.contains("150"), "it says how many: {output}");
+    assert!(output.contains(&keys.to_string()), "it says how many: {output}");
     at_once(16, |thread| {
         for n in (thread..keys).step_by(16) {
             let result = gate.post("/charge/eu", &format!("k{n}"), "{}");
