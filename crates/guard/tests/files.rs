@@ -19,6 +19,9 @@ use worker::Worker;
 /// Large enough to interrupt a process while it writes.
 const LARGE: usize = 8 << 20;
 
+/// How long a writer waits for the lock.
+const LOCK_WAIT: Duration = Duration::from_secs(10);
+
 const WORKER_ENTRY: &str = "a_worker_that_was_frozen_before_its_write_is_refused";
 
 /// The code of the [`Worker`]s. Each one writes its own token, again and again.
@@ -50,11 +53,18 @@ fn work(task: &[&str]) {
         "every-third" => {
             worker::pauses("ready");
             for number in (number..number + 90).step_by(3) {
-                // The lock is not fair, so on a slow disk the others may keep it for too long.
-                until(|| match files::write(path, Token::new(number), number.to_string()) {
-                    Err(error) if matches!(error.problem, Problem::Busy(_)) => false,
-                    Err(error) if !error.is_stale() => panic!("{error}"),
-                    _ => true,
+                until(|| {
+                    let begun = Instant::now();
+                    match files::write(path, Token::new(number), number.to_string()) {
+                        Err(error) if matches!(error.problem, Problem::Busy(_)) => {
+                            // The lock is not fair, so on a slow disk the others may keep it for
+                            // the whole wait, which a caller cannot extend.
+                            assert!(begun.elapsed() >= LOCK_WAIT && !checks_time_limits(), "{error}");
+                            false
+                        }
+                        Err(error) if !error.is_stale() => panic!("{error}"),
+                        _ => true,
+                    }
                 });
             }
             Ok(())
@@ -113,6 +123,11 @@ impl Guarded {
             worker.thaw();
         }
     }
+}
+
+/// Limits on time are only checked by `cargo xtask proof latency`, on an idle machine.
+fn checks_time_limits() -> bool {
+    std::env::var_os("TENURE_TIME_LIMITS").is_some_and(|value| value == "1")
 }
 
 /// Polls without a pause, because the condition may only last for a millisecond.

@@ -270,6 +270,10 @@ fn grown(op: Op, widths: &[usize]) -> Txn {
         let one = if ops.len() == 1 { ops.remove(0) } else { nested(ops) };
         let bytes = Batch { txns: vec![txn(vec![one.clone()])], ..Batch::default() }.encode().len();
         ops = vec![one; width.min(REQUEST_BYTES / bytes).max(1)];
+        if ops.len() == 1 {
+            // The request is full, so further levels would change nothing.
+            break;
+        }
     }
     txn(ops)
 }
@@ -282,8 +286,7 @@ fn no_request_takes_long() {
     let mut log = Log::filled(50_000, 100);
     for op in dear_ops() {
         let shapes: [&[usize]; 6] = [&[128], &[64, 64], &[45, 45, 38], &[16; 8], &[2; 20], &[100_000]];
-        // The larger shapes are slow to test, so only the proof has all of them.
-        for &widths in if checks_time_limits() { &shapes[..] } else { &shapes[..2] } {
+        for widths in shapes {
             let txn = grown(op.clone(), widths);
             let begun = Instant::now();
             let judged = log.machine.cost(&txn).is_ok();

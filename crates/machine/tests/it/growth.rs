@@ -2,18 +2,20 @@
 //! entry delays all callers of a member.
 //!
 //! Each load runs in two sizes, the second ten times the first. If the test measures the whole
-//! load, the second may take about ten times as long; if it measures a fixed part, about the same
-//! time. A quadratic step would take a hundred times as long, or ten times. Only the CPU time of
-//! this thread counts, but other processes still disturb it through the caches. So the times are
-//! only compared by `cargo xtask proof latency`; `steps.rs` counts steps in every run.
+//! load, the second may cost about ten times as much; if it measures a fixed part, about the same.
+//! A quadratic step would cost a hundred times as much, or ten times.
+//!
+//! The cost is the number of steps in the tables, which is the same in every run: see
+//! `src/tables/steps.rs`. Copies and work outside the tables are not steps, so `cargo xtask proof
+//! latency` also compares the CPU time, which other processes disturb through the caches.
 
 use tenure_machine::*;
 
 /// The sizes. A session owns at most 10,000 things.
 const SMALL: u64 = 300;
 const LARGE: u64 = 10 * SMALL;
-/// How much more than proportional the cost of the large load may be, because maps are deeper and
-/// caches relatively smaller.
+/// How much more than proportional the CPU time of the large load may be, because maps are deeper
+/// and caches relatively smaller.
 const ALLOWANCE: u64 = 4;
 const SESSION: SessionId = SessionId(7);
 
@@ -121,29 +123,36 @@ fn cpu() -> u64 {
 /// Runs a load in both sizes. `factor` is how much more of the measured part the large load has.
 /// `load` prepares a world and returns the part to measure.
 fn check(what: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
-    if checks_time_limits() {
-        compare_costs(what, factor, load);
-    } else {
-        let mut world = World::new();
-        load(&mut world, LARGE)(&mut world);
-    }
+    check_except(what, factor, |_| 0, load);
 }
 
-fn compare_costs(what: &str, factor: u64, load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>) {
-    let cost = |size: u64| {
-        let once = |_| {
-            let mut world = World::new();
-            let measured = load(&mut world, size);
-            let begun = cpu();
-            measured(&mut world);
-            cpu() - begun
-        };
-        (0..3).map(once).min().unwrap()
+/// Like [`check`], for a load in which `known(size)` of the steps may grow faster.
+#[cfg_attr(not(debug_assertions), allow(unused_variables))]
+fn check_except(
+    what: &str,
+    factor: u64,
+    known: fn(u64) -> u64,
+    load: impl Fn(&mut World, u64) -> Box<dyn FnOnce(&mut World)>,
+) {
+    let cost = |size: u64, meter: fn() -> u64| {
+        let mut world = World::new();
+        let measured = load(&mut world, size);
+        let begun = meter();
+        measured(&mut world);
+        meter() - begun
     };
-    let (small, large) = (cost(SMALL), cost(LARGE));
-    // Below a tenth of a millisecond, this would measure the clock.
-    let small = small.max(100_000);
-    assert!(large <= small * factor * ALLOWANCE, "{what}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");
+    #[cfg(debug_assertions)]
+    {
+        let [small, large] = [SMALL, LARGE].map(|size| cost(size, || steps_taken() as u64).saturating_sub(known(size)));
+        assert!(large <= small * factor * 2, "{what}: {SMALL} took {small} steps, {LARGE} took {large}");
+    }
+    // Only builds with debug assertions count steps.
+    if checks_time_limits() || !cfg!(debug_assertions) {
+        let [small, large] = [SMALL, LARGE].map(|size| (0..3).map(|_| cost(size, cpu)).min().unwrap());
+        // Below a tenth of a millisecond, this would measure the clock.
+        let small = small.max(100_000);
+        assert!(large <= small * factor * ALLOWANCE, "{what}: {SMALL} cost {small} ns, {LARGE} cost {large} ns");
+    }
 }
 
 #[test]
@@ -332,21 +341,28 @@ fn callers_of_an_attempt_and_of_a_pool_give_up() {
 
 #[test]
 fn instances_of_a_guarded_service_lose_their_sessions() {
-    check("instances", 10, |world, n| {
-        world.run(v1::ServiceGuardRequest { service: "web".into(), percent: 50, ..Default::default() });
-        for i in 0..n {
-            world.session(1_000 + i);
-            let (service, instance, address) = ("web".into(), format!("i{i}"), "h".into());
-            let session = 1_000 + i;
-            world.run(v1::ServiceRegisterRequest { service, instance, address, session, ..Default::default() });
-        }
-        Box::new(move |world| {
+    // At each change, the guard counts the recent failures one by one: see `failures_since`. That
+    // is quadratic, and only bounded by the limit of 10,000 instances. Nothing else may be.
+    check_except(
+        "instances",
+        10,
+        |n| n * (n + 1) / 2,
+        |world, n| {
+            world.run(v1::ServiceGuardRequest { service: "web".into(), percent: 50, ..Default::default() });
             for i in 0..n {
-                world.clock += 1;
-                world.run(Op::SessionEnd { session: SessionId(1_000 + i), token: None });
+                world.session(1_000 + i);
+                let (service, instance, address) = ("web".into(), format!("i{i}"), "h".into());
+                let session = 1_000 + i;
+                world.run(v1::ServiceRegisterRequest { service, instance, address, session, ..Default::default() });
             }
-            let service = world.machine.service(NamespaceId::DEFAULT, "web").unwrap();
-            assert_eq!(service.critical, n);
-        })
-    });
+            Box::new(move |world| {
+                for i in 0..n {
+                    world.clock += 1;
+                    world.run(Op::SessionEnd { session: SessionId(1_000 + i), token: None });
+                }
+                let service = world.machine.service(NamespaceId::DEFAULT, "web").unwrap();
+                assert_eq!(service.critical, n);
+            })
+        },
+    );
 }

@@ -11,7 +11,7 @@ use tonic::{Code, Request, Status};
 use tonic_prost::ProstCodec;
 
 use crate::caller::Caller;
-use crate::{Fixture, PATIENCE, private_keys};
+use crate::{Fixture, HOUR_MS, PATIENCE, private_keys};
 
 /// etcd's error on a watch whose caller may not read the keys.
 const DENIED: &str = "rpc error: code = PermissionDenied desc = etcdserver: permission denied";
@@ -259,24 +259,29 @@ async fn what_was_open_ends_with_the_right() {
     let refused = refusing.message().await.unwrap().unwrap();
     assert_eq!((refused.watch_id, refused.cancel_reason.as_str()), (-1, DENIED));
 
-    let mut poller = Caller::new(fixture.channel().await);
-    let service = v1::ServiceGetRequest { service: text("web"), wait_ms: 20_000, ..Default::default() };
+    let poll = |token: &str, service: &str| {
+        let (mut poller, token) = (all.clone(), text(token));
+        let get = v1::ServiceGetRequest { service: text(service), all: true, wait_ms: 20_000, ..Default::default() };
+        tokio::spawn(async move { poller.call_as(&token, get).await })
+    };
     // The stream with the refused watch is open, too.
     assert_eq!(fixture.metric("tenure_watch_streams").await, 2.0);
-    let begun = std::time::Instant::now();
-    let polling = {
-        let bob = bob.clone();
-        tokio::spawn(async move { poller.call_as(&bob, service).await })
-    };
+    // If the second poll only timed out, this earlier one would be over, too.
+    let canary = poll(&root, "canary");
     fixture.until_metric("tenure_watch_streams", |open| open == 3.0).await;
+    let polling = poll(&bob, "web");
+    fixture.until_metric("tenure_watch_streams", |open| open == 4.0).await;
     let revoke = v1::UserRevokeRequest { name: text("bob"), role: text("app"), ..Default::default() };
     all.call_as(&root, revoke).await.unwrap();
     let cancelled = watching.message().await.unwrap().unwrap();
     assert!(cancelled.canceled && cancelled.cancel_reason == DENIED, "{cancelled:?}");
-    let polled = polling.await.unwrap();
-    // No poll can wait longer, so this cannot be turned into a hang.
-    assert!(begun.elapsed().as_millis() < 20_000, "the poll has waited until its end");
-    assert_eq!(polled.unwrap_err().code(), Code::PermissionDenied);
+    assert_eq!(polling.await.unwrap().unwrap_err().code(), Code::PermissionDenied);
+    let check = Some(v1::ServiceCheck { kind: Some(v1::service_check::Kind::TtlMs(HOUR_MS)), ..Default::default() });
+    let (service, instance, address) = (text("canary"), text("a"), text("h"));
+    let register = v1::ServiceRegisterRequest { service, instance, address, check, ..Default::default() };
+    all.call_as(&root, register).await.unwrap();
+    let instances = canary.await.unwrap().unwrap().into_inner().instances;
+    assert_eq!(instances.len(), 1, "the poll has waited until its end");
 
     // A new password for another user has no effect. A new one for this user ends its tokens and
     // streams.

@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 
 use tenure_wire::tenure::v1;
 
-use crate::schedules::get;
+use crate::schedules::{get, ticks};
 use crate::{Fixture, HOUR_MS, checks_time_limits, unix_ms, until};
 
 const DAY_MS: i64 = 86_400_000;
@@ -51,17 +51,20 @@ async fn an_outage_delays_nothing_and_lets_nothing_live_longer() {
     fixture.server.stop().await;
 }
 
-/// How far the clock of the server is ahead in the next test, and until when. It ends by itself,
-/// because the server would believe it if the test were delayed for ten seconds.
+/// How far the clock of the server is ahead in the next test, and since when.
 static AHEAD_MS: AtomicI64 = AtomicI64::new(0);
-static AHEAD_UNTIL: AtomicU64 = AtomicU64::new(0);
+static AHEAD_SINCE: AtomicU64 = AtomicU64::new(0);
 
 #[tokio::test]
 async fn a_clock_that_is_wrong_for_a_moment_changes_nothing() {
-    let wrong: fn() -> u64 = || match unix_ms() {
-        now if now < AHEAD_UNTIL.load(Ordering::SeqCst) => now.saturating_add_signed(AHEAD_MS.load(Ordering::SeqCst)),
-        now => now,
+    // The server believes a clock that is steady for ten seconds. This one jumps further every five
+    // seconds, so it can stay wrong until the test has seen ticks, however long that takes.
+    let wrong: fn() -> u64 = || {
+        let now = unix_ms();
+        let jumps = 1 + now.saturating_sub(AHEAD_SINCE.load(Ordering::SeqCst)) / 5_000;
+        now.saturating_add_signed(AHEAD_MS.load(Ordering::SeqCst) * jumps as i64)
     };
+    AHEAD_SINCE.store(unix_ms(), Ordering::SeqCst);
     let begun = unix_ms();
     let fixture = Fixture::start_with(|config| config.clock = wrong).await;
     let mut queues = Caller::new(fixture.channel().await);
@@ -69,33 +72,36 @@ async fn a_clock_that_is_wrong_for_a_moment_changes_nothing() {
     let beat = v1::SchedulePutRequest {
         name: "beat".to_owned(),
         calendar: "@every 1s".to_owned(),
-        queue: "beats".to_owned(),
+        queue: "beat".to_owned(),
         ..Default::default()
     };
     schedules.call(beat).await.unwrap();
     let in_an_hour = unix_ms() + 3_600_000;
     enqueue(&mut queues, "later", v1::NewJob { run_at_unix_ms: in_an_hour, ..Default::default() }).await;
     enqueue(&mut queues, "mortal", v1::NewJob { ttl_ms: Some(3_600_000), ..Default::default() }).await;
-    for ahead in [30 * DAY_MS, -365 * DAY_MS] {
+    let mut beats = Vec::new();
+    for ahead in [30 * DAY_MS, -365 * DAY_MS, 0] {
+        AHEAD_SINCE.store(unix_ms(), Ordering::SeqCst);
         AHEAD_MS.store(ahead, Ordering::SeqCst);
-        AHEAD_UNTIL.store(unix_ms() + 5_000, Ordering::SeqCst);
         let changed = unix_ms();
-        // The first tick after the change may have been on its way.
-        until("ticks beside a wrong clock", async || {
+        until(&format!("two ticks while the clock is {ahead} ms ahead"), async || {
             let last = get(&mut schedules, "beat").await.last_unix_ms;
-            assert!(last == 0 || (begun - HOUR_MS..begun + HOUR_MS).contains(&last), "a tick at {last}");
-            last > changed + 1_000
+            assert!(last == 0 || last.abs_diff(begun) < HOUR_MS, "a tick at {last}");
+            beats.extend(ticks(&mut queues, "beat").await);
+            beats.iter().filter(|tick| **tick > changed).count() >= 2
         })
         .await;
     }
-    AHEAD_MS.store(0, Ordering::SeqCst);
+    let seconds = (unix_ms() - begun).div_ceil(1_000);
+    assert!(beats.len() as u64 <= seconds, "{beats:?} in {seconds} s");
+    assert!(beats.iter().all(|tick| tick.abs_diff(begun) < HOUR_MS), "{beats:?} since {begun}");
+    if checks_time_limits() {
+        assert!(beats.windows(2).all(|two| two[1] == two[0] + 1_000), "{beats:?}");
+    }
     let soon = unix_ms() + 500;
     enqueue(&mut queues, "soon", v1::NewJob { run_at_unix_ms: soon, ..Default::default() }).await;
     arrives_at(&mut queues, "soon", soon).await;
     assert_eq!((state_of(&mut queues, "later").await.scheduled, state_of(&mut queues, "mortal").await.ready), (1, 1));
-    let beats = state_of(&mut queues, "beats").await.ready;
-    let seconds = (unix_ms() - begun).div_ceil(1_000);
-    assert!((2..=seconds).contains(&beats), "{beats} ticks in {seconds} s");
     fixture.server.stop().await;
 }
 

@@ -7,7 +7,7 @@ use tenure_wire::tenure::v1;
 use tonic::Code;
 
 use crate::native::error;
-use crate::{Fixture, HOUR_MS, unix_ms, until};
+use crate::{Fixture, HOUR_MS, checks_time_limits, unix_ms, until};
 
 fn put(name: &str, calendar: &str) -> v1::SchedulePutRequest {
     v1::SchedulePutRequest {
@@ -25,7 +25,7 @@ pub(crate) async fn get(schedules: &mut Caller, name: &str) -> v1::Schedule {
 }
 
 /// Receives and acknowledges all jobs of a queue, and returns their ticks.
-async fn ticks(queues: &mut Caller, queue: &str) -> Vec<u64> {
+pub(crate) async fn ticks(queues: &mut Caller, queue: &str) -> Vec<u64> {
     let receive = v1::ReceiveRequest { queues: vec![queue.to_owned()], max: Some(100), ..Default::default() };
     let jobs = queues.call(receive).await.unwrap().into_inner().jobs;
     for job in &jobs {
@@ -45,14 +45,22 @@ async fn ticks_come_once_and_not_during_a_pause() {
     assert!(stored.created && stored.next_unix_ms.len() == 5);
     let again = schedules.call(put("s", "@every 1s")).await.unwrap().into_inner();
     assert_eq!((again.created, again.revision), (false, stored.revision));
-    // A member that is delayed for a second skips a tick, so wait for a time without delays.
-    let mut seen = Vec::new();
-    until("three ticks in a row", async || {
+    let (mut seen, mut polls) = (Vec::new(), Vec::new());
+    until("four ticks, three of them in a row", async || {
+        let last = get(&mut schedules, "s").await.last_unix_ms;
+        polls.push((unix_ms(), last));
         seen.extend(ticks(&mut queues, "s").await);
-        seen.windows(3).any(|three| three[2] == three[0] + 2_000)
+        seen.len() >= 4 && seen.windows(3).any(|three| three[2] == three[0] + 2_000)
     })
     .await;
     assert!(seen.windows(2).all(|two| two[1] > two[0] && (two[1] - two[0]) % 1_000 == 0), "{seen:?}");
+    // Only a member that is delayed for a second may skip a tick. The scheduler shares its threads
+    // with our polls, and once the previous tick is done, it looks again within ten of them.
+    for skipped in seen.windows(2).flat_map(|two| (two[0] + 1_000..two[1]).step_by(1_000)) {
+        let second = skipped..skipped + 1_000;
+        let served = polls.iter().filter(|(at, last)| second.contains(at) && last + 1_000 >= skipped).count();
+        assert!(served < 20 && !checks_time_limits(), "{seen:?} lacks {skipped}, in spite of {served} polls");
+    }
     until("a schedule that is on time", async || {
         let begun = get(&mut schedules, "s").await;
         assert_eq!((begun.next_unix_ms.len(), begun.last_error.as_str()), (5, ""), "{begun:?}");
