@@ -24,15 +24,16 @@ var ours = []client{
 		"target/conformance/python/bin/pip install --quiet --editable clients/python flask",
 	}},
 	{Name: "TypeScript", Command: strings.Fields("node clients/typescript/build/conformance.js"), build: []string{
-		"npm --prefix clients/typescript ci --silent",
+		// Unlike `npm ci`, this keeps the packages that are installed already.
+		"npm --prefix clients/typescript install --no-save --silent",
 		"npm --prefix clients/typescript run --silent build",
 	}},
 	{Name: "Go", Command: strings.Fields("target/conformance/go"), build: []string{
 		"go -C clients/go build -o ../../target/conformance/go ./cmd/conformance",
 	}},
 	{Name: "Rust", Command: strings.Fields("target/debug/examples/conformance"), build: []string{
-		// The features of the other tests, so that nothing is compiled twice.
-		"cargo build --quiet --workspace --features tenure-guard/relay,tenure-guard/objects,tenure-client/tower --example conformance",
+		// The same packages as for the other tests, so that nothing is compiled twice.
+		"cargo build --quiet --workspace --example conformance",
 	}},
 }
 

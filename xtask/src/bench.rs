@@ -19,9 +19,8 @@ pub(crate) const PROOFS: &[Suite] = &[
 fn clients(t: &Runner, args: &[&str]) -> Result {
     let python = tools::own_python(t)?;
     t.run(&format!("{python}/bin/pip"), "install --quiet redis==8.2.1", &[])?;
-    let typescript = t.in_directory("clients/typescript");
-    typescript.run("npm", "ci --silent", &[])?;
-    typescript.run("npm", "run --silent build", &[])?;
+    tools::node_modules(t, "clients/typescript")?;
+    t.in_directory("clients/typescript").run("npm", "run --silent build", &[])?;
     let programs = [
         &format!("Python={python}/bin/python3 clients/python/bench.py"),
         &format!("asyncio={python}/bin/python3 clients/python/bench.py --asyncio"),

@@ -1,12 +1,12 @@
 //! The clients of this repository, and its web page.
 
-use crate::needs::{CHROMIUM, CURL, GO, NGINX, NODE, POSTGRESQL, PYTHON};
+use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, POSTGRESQL, PYTHON};
 use crate::run::{Result, Runner, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
 
 /// Two processes share the files, because the tests mostly wait for browsers and members.
-pub(crate) const PAGE: Suite = suite("page", &[PYTHON, CHROMIUM, NGINX], "-n 2 --dist loadfile", page);
+pub(crate) const PAGE: Suite = suite("page", &[PYTHON, CHROMIUM, NGINX], "-n 2 --dist loadfile", page).wanting(&[IP]);
 
 pub(crate) const PAGE_PROOF: Suite = PAGE.with_args("-s test_scale.py").with_environment(&[("PAGE_FULL", "1")]);
 
@@ -28,9 +28,8 @@ pub(crate) const OWN: &[Suite] = &[
         with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
     }),
     suite("own-clients/typescript", &[NODE, POSTGRESQL], "", |t, args| {
-        let t = with_member(t, "clients/typescript")?;
-        t.run("npm", "ci --silent", &[])?;
-        t.run("npm", "test --", args)
+        tools::node_modules(t, "clients/typescript")?;
+        with_member(t, "clients/typescript")?.run("npm", "test --", args)
     }),
     GO_CLIENT,
     CONFORMANCE,
@@ -42,6 +41,7 @@ fn page(t: &Runner, args: &[&str]) -> Result {
 
 fn conformance(t: &Runner, args: &[&str]) -> Result {
     let program = build_go(t, "tests", "./conformance", "conformance")?;
+    tools::node_modules(t, "clients/typescript")?;
     with_member(t, "tests")?.building().run(&program, "-build", args)
 }
 

@@ -23,7 +23,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     suite("consul/py-consul", &[PYTHON], "", |t, _| {
         let (pytest, source) = tools::py_consul(t)?;
         let tests = format!("{source}/tests");
-        let flags = "-q -n 3 --reruns=3 --disable-warnings -p no:cacheprovider -p py_consul_plugin -o addopts=";
+        let flags = "-q -n 3 --disable-warnings -p no:cacheprovider -p py_consul_plugin -o addopts=";
         beside(t)?.with("PYTHONPATH", ".").run(&pytest, flags, &["--confcutdir", &tests, &tests])
     }),
     suite("consul/node", &[PYTHON, NODE], "test_node.py", |t, args| {

@@ -22,11 +22,12 @@ mod zookeeper;
 
 use run::Runner;
 use std::process::ExitCode;
+use std::sync::atomic::{AtomicBool, Ordering};
 use suite::{Session, Suite, select};
 
 const USAGE: &str = "\
 Usage: cargo xtask test                 run all suites, as CI does; asks before it installs system packages
-       cargo xtask SUITE [ARGS]         run one suite, or a group; ARGS select tests
+       cargo xtask SUITE [ARGS]         run one suite, or a group; ARGS replace its default arguments
        cargo xtask proof NAME [ARGS]    run a test that takes too long for CI
 
 Suites:
@@ -107,9 +108,11 @@ fn proofs() -> Vec<Suite> {
     let latency = [
         rust::TESTS.named("latency/rust"),
         clients::PAGE.named("latency/page").with_args(""),
-        clients::GO_CLIENT.named("latency/go"),
+        clients::GO_CLIENT.named("latency/own-go"),
+        etcd::GO_CLIENT.named("latency/etcd-go"),
         clients::CONFORMANCE.named("latency/conformance"),
         zookeeper::PROMISES.named("latency/zookeeper"),
+        zookeeper::KAZOO.named("latency/kazoo"),
         consul::PROMISES.named("latency/consul"),
         etcd::CLUSTER.named("latency/cluster"),
     ];
@@ -121,49 +124,57 @@ fn proofs() -> Vec<Suite> {
 fn main() -> ExitCode {
     let args: Vec<String> = std::env::args().skip(1).collect();
     let args: Vec<&str> = args.iter().map(String::as_str).collect();
-    let (command, suites, args) = match &args[..] {
+    let (command, all, name, args) = match &args[..] {
         ["test"] => return test(),
-        ["help" | "--help" | "-h"] => {
-            println!("{USAGE}");
+        [] | ["help" | "--help" | "-h"] | ["test" | "proof", "--help" | "-h"] => {
+            Runner::default().print(USAGE);
             return ExitCode::SUCCESS;
         }
-        ["proof", name, args @ ..] => ("cargo xtask proof", select(&proofs(), name), args),
-        [name, args @ ..] => ("cargo xtask", select(&tasks(), name), args),
-        [] => ("", Vec::new(), &[][..]),
+        ["test", ..] => return mistake("`test` takes no arguments. `cargo xtask SUITE` runs a single suite."),
+        ["proof"] => return mistake("`proof` needs the name of a proof."),
+        ["proof", name, args @ ..] => ("cargo xtask proof", proofs(), name, args),
+        [name, args @ ..] => ("cargo xtask", tasks(), name, args),
     };
-    let mistake = match (suites.len(), args) {
-        (0, _) => USAGE.to_owned(),
-        (2.., [_, ..]) => {
-            let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
-            format!("Arguments select tests of one suite. Name one of these: {}", names.join(", "))
-        }
-        _ => {
-            let session = Session::new(command, &suites);
-            suites.iter().for_each(|suite| _ = session.run(suite, args));
-            return session.close();
-        }
-    };
-    eprintln!("{mistake}");
+    let suites = select(&all, name);
+    if suites.is_empty() {
+        return mistake(&format!("`{command} {name}` does not exist."));
+    }
+    if suites.len() > 1 && !args.is_empty() {
+        let names: Vec<&str> = suites.iter().map(|suite| suite.name).collect();
+        return mistake(&format!("Arguments are for a single suite. Name one of these: {}.", names.join(", ")));
+    }
+    let session = Session::new(command, &suites);
+    suites.iter().for_each(|suite| _ = session.run(suite, args));
+    session.close()
+}
+
+fn mistake(message: &str) -> ExitCode {
+    eprintln!("error: {message}\nhint: `cargo xtask help` lists all suites and proofs");
     ExitCode::from(64)
 }
 
 fn test() -> ExitCode {
     let tests = tests();
-    println!("The suites download these tools, without root, into target/, node_modules/ and your package caches:");
+    eprintln!("The suites download these tools, without root, into target/, node_modules/ and your package caches:");
     for downloads in tools::DOWNLOADS.chunk_by(|a, b| a.0 == b.0) {
         let names: Vec<&str> = downloads.iter().map(|(_, name, _)| *name).collect();
-        println!("  {:<18} {}", downloads[0].0.name, names.join(", "));
+        eprintln!("  {:<18} {}", downloads[0].0.name, names.join(", "));
     }
-    let session = Session::new("cargo xtask", &[&CHECKS[..], &tests].concat());
+    let session = Session::new("cargo xtask", &[&CHECKS[..], &[rust::BUILD], &tests].concat());
     session.run_all(&CHECKS, 1);
+    let is_broken = AtomicBool::new(false);
     std::thread::scope(|scope| {
         // Downloads mostly wait, so they run beside the build. The suites report their failures.
         scope.spawn(|| {
             let t = Runner::with_prefix("[tools] ".to_owned());
-            tools::DOWNLOADS.iter().filter(|(need, ..)| need.is_met()).for_each(|(.., install)| _ = install(&t));
+            let downloads = tools::DOWNLOADS.iter().take_while(|_| !is_broken.load(Ordering::Relaxed));
+            downloads.filter(|(need, ..)| need.is_met()).for_each(|(.., install)| _ = install(&t));
         });
         if session.run(&rust::BUILD, &[]) {
             session.run_all(&tests, GROUPS_AT_ONCE);
+        } else {
+            is_broken.store(true, Ordering::Relaxed);
+            eprintln!("The other {} suites do not run, because the build has failed.", tests.len());
         }
     });
     session.close()

@@ -3,8 +3,8 @@
 //! System packages are the only thing that is installed as root, and a person at a terminal is
 //! asked first. Whatever is still missing afterwards only skips the suites that need it.
 
-use crate::run::{Result, once, search_path};
-use std::io::{IsTerminal as _, Write as _};
+use crate::run::{Result, is_ci, once, search_path};
+use std::io::IsTerminal as _;
 use std::process::{Command, Stdio};
 
 /// A program or a privilege.
@@ -58,9 +58,9 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     CURL,
     FAKETIME,
     GO,
+    IP,
     POSTGRESQL,
     PYTHON,
-    ROOT,
     // Only to keep plain `cargo test` short: such a test waits for a timer of the product.
     need("a minute", "true", ""),
     need("flock", "command -v flock", "util-linux"),
@@ -71,7 +71,7 @@ pub(crate) const OF_RUST_TESTS: &[Need] = &[
     need("procps", "command -v ps", "procps"),
     need("script", "command -v script", "bsdutils"),
     need("sqlite3", "command -v sqlite3", "sqlite3"),
-    need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", "iproute2"),
+    need("user namespaces", "command -v nsenter && unshare -Urmnpf ip link set lo up", ""),
 ];
 
 impl Need {
@@ -125,38 +125,42 @@ pub(crate) fn install(needs: &[&Need]) {
     if missing.is_empty() {
         return;
     }
-    println!("These programs are missing. The Debian packages on the right provide them:");
+    // The list must be beside the question, even if standard output goes to a file.
+    eprintln!("These programs are missing. The Debian packages on the right provide them:");
     for need in &missing {
-        println!("  {:<18} {}", need.description(), need.packages);
+        eprintln!("  {:<18} {}", need.description(), need.packages);
     }
-    let is_root = ROOT.probe();
+    let is_root = ROOT.is_met();
     let refusal = if !succeeds("command -v apt-get") {
         Some("this system has no apt")
     } else if !is_root && !succeeds("command -v sudo") {
         Some("that takes root or sudo")
-    } else if std::io::stdin().is_terminal() {
+    } else if std::io::stdin().is_terminal() && !is_ci() {
         (!confirm(is_root)).then_some("you declined")
     } else {
         (!is_root).then_some("that takes root, or a terminal at which to ask")
     };
     if let Some(reason) = refusal {
-        return println!("Installing no system packages: {reason}. Suites that need them are skipped.");
+        return eprintln!("Installing no system packages: {reason}. Suites that need them are skipped.");
     }
     let words = ["sudo", "sh", "-c", INSTALL, "sh"];
     let words = if is_root { &words[1..] } else { &words[..] };
     let packages = missing.iter().flat_map(|need| need.packages.split(' '));
-    if !Command::new(words[0]).args(&words[1..]).args(packages).status().is_ok_and(|status| status.success()) {
-        println!("The installation failed. Suites that need these packages are skipped.");
+    // What counts is the result: a package may also install well, and be too old.
+    let _ = Command::new(words[0]).args(&words[1..]).args(packages).status();
+    if let Some(unmet) = unmet(missing) {
+        eprintln!("Still missing, so install these in another way: {unmet}. Suites that need them are skipped.");
     }
 }
 
 fn confirm(is_root: bool) -> bool {
-    println!("Debian starts a service for each server that it installs. The tests do not use those services.");
-    // The question must be visible even if the output goes into a file.
+    eprintln!("Debian starts a service for each server that it installs. The tests do not use those services.");
     eprint!("Install the missing packages with {}apt-get? [y/N] ", if is_root { "" } else { "sudo " });
-    let _ = std::io::stderr().flush();
     let mut answer = String::new();
-    std::io::stdin().read_line(&mut answer).is_ok() && ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
+    if std::io::stdin().read_line(&mut answer).is_err() || answer.is_empty() {
+        eprintln!();
+    }
+    ["y", "yes"].contains(&answer.trim().to_lowercase().as_str())
 }
 
 fn succeeds(script: &str) -> bool {

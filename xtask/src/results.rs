@@ -13,6 +13,8 @@ const LAST_LINES: usize = 40;
 pub(crate) struct Results {
     pub(crate) passed: u64,
     pub(crate) failed: u64,
+    /// Whether a program has printed totals, even if they are zero.
+    pub(crate) has_totals: bool,
     pub(crate) failures: Vec<FailedTest>,
     /// Rust tests with `#[ignore = "reason"]`: the name and the reason.
     pub(crate) ignored: Vec<(String, String)>,
@@ -37,12 +39,15 @@ impl Results {
         if let Some((passed, failed)) = totals(line) {
             self.passed += passed;
             self.failed += failed;
+            self.has_totals = true;
         } else if let Some(failure) = failed_test(line) {
             // Some runners name a failed test twice.
             self.failures.retain(|earlier| *earlier != failure);
             self.failures.push(failure);
         } else if let (Some(args), Some(failure)) = (line.trim().strip_prefix("repeat: "), self.failures.last_mut()) {
             args.clone_into(&mut failure.selection);
+        } else if let Some((_, test)) = line.split_once("] ").filter(|_| is_skipped_by_pytest(line)) {
+            self.skipped.push(test.to_owned());
         } else if let Some((name, reason)) = line.strip_prefix("test ").and_then(|it| it.split_once(" ... ignored")) {
             self.ignored.push((name.to_owned(), reason.trim_start_matches(", ").to_owned()));
         }
@@ -67,24 +72,35 @@ fn failed_test(line: &str) -> Option<FailedTest> {
     if let Some(name) = line.strip_prefix("test ").and_then(|rest| rest.strip_suffix(" ... FAILED")) {
         let name = name.trim_end_matches(" - should panic");
         // rustdoc splits its filter at spaces, so an example is selected by its file.
-        return test(name, quoted(name.split(' ').next()?));
+        return test(name, name.split_once(' ').map_or_else(|| format!("--exact {name}"), |(file, _)| quoted(file)));
     }
     if let Some(rest) = line.strip_prefix("--- FAIL: ") {
         let name = rest.split(' ').next()?;
         return test(name, format!("-run {}", quoted(&format!("^{name}$"))));
     }
-    let by_pytest = ["FAILED ", "ERROR "].iter().find_map(|word| line.strip_prefix(word)?.split(" - ").next());
+    let by_pytest = line.strip_prefix("FAILED ").or_else(|| line.strip_prefix("ERROR ")).map(pytest_id);
     if let Some(name) = by_pytest.filter(|name| name.contains(".py::") || name.ends_with(".py")) {
         return test(name, quoted(name));
     }
     test(line.trim_start().strip_prefix("FAIL ")?, String::new())
 }
 
+/// Finds `SKIPPED [1] file.py:7: needs root`.
+fn is_skipped_by_pytest(line: &str) -> bool {
+    line.starts_with("SKIPPED [") && line.contains(": needs ")
+}
+
+/// The part of `file.py::test[a - b] - reason` before the reason.
+fn pytest_id(text: &str) -> &str {
+    let is_complete = |id: &&str| id.matches('[').count() == id.matches(']').count();
+    text.match_indices(" - ").map(|(end, _)| &text[..end]).find(is_complete).unwrap_or(text)
+}
+
 /// Finds `test result: ok. 3 passed; 0 failed; ...`, `3 passed, 0 failed`, or a package of `go
 /// test`.
 fn totals(line: &str) -> Option<(u64, u64)> {
     if line.starts_with("ok  \t") {
-        return Some((1, 0));
+        return Some((u64::from(!line.ends_with("[no tests to run]")), 0));
     }
     if line.starts_with("FAIL\t") {
         return Some((0, 1));
@@ -119,7 +135,7 @@ mod tests {
             "test tls::a ... FAILED\n\
              test tls::b ... ok\n\
              test crates/client/src/lib.rs - Client (line 7) ... FAILED\n\
-             FAILED test_x.py::test_y[it's] - why\n\
+             FAILED test_x.py::test_y[it's - so] - why\n\
              ERROR test_x.py::test_z\n\
              ERROR the log of a member\n\
              --- FAIL: TestZ (1.20s)\n    --- FAIL: TestZ/deep (1.20s)\n\
@@ -129,9 +145,12 @@ mod tests {
              test result: FAILED. 3 passed; 2 failed",
         );
         let selections: Vec<&str> = results.failures.iter().map(|test| test.selection.as_str()).collect();
-        let pytest = r"'test_x.py::test_y[it'\''s]'";
+        let pytest = r"'test_x.py::test_y[it'\''s - so]'";
         let rustdoc = "crates/client/src/lib.rs";
-        assert_eq!(selections, ["tls::a", rustdoc, pytest, "test_x.py::test_z", "-run '^TestZ$'", "-seed 17", ""]);
+        assert_eq!(
+            selections,
+            ["--exact tls::a", rustdoc, pytest, "test_x.py::test_z", "-run '^TestZ$'", "-seed 17", ""]
+        );
     }
 
     #[test]
@@ -141,6 +160,7 @@ mod tests {
              test result: FAILED. 3 passed; 2 failed; 0 ignored; 0 measured; 0 filtered out\n\
              7 passed, 1 failed\n\
              ok  \ttests/clients\t1.2s\n\
+             ok  \ttests/other\t0.1s [no tests to run]\n\
              FAIL\ttests/clients\t1.2s\n\
              all is passed over",
         );

@@ -1,6 +1,6 @@
 //! Runs the programs of a suite, shows their output, and collects the test results in it.
 
-use crate::results::Results;
+use crate::results::{FailedTest, Results};
 use std::collections::BTreeMap;
 use std::io::{BufRead as _, BufReader, IsTerminal as _, Read, Write as _};
 use std::path::PathBuf;
@@ -94,6 +94,11 @@ impl Runner {
         lock(&self.results)
     }
 
+    /// Counts an error as a failed test, so that the rest of the suite can still run.
+    pub(crate) fn or_fail<T>(&self, result: Result<T>) -> Option<T> {
+        result.map_err(|name| self.results().failures.push(FailedTest { name, selection: String::new() })).ok()
+    }
+
     pub(crate) fn print(&self, line: &str) {
         // Tests only capture `println!`, which panics if a reader such as `head` has left.
         if cfg!(test) {
@@ -119,6 +124,8 @@ impl Runner {
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(is_ours)) {
             command.env_remove(name);
         }
+        // The suites look for our programs in `target`, and colours would hide the results.
+        command.env("CARGO_TARGET_DIR", path("target")).env_remove("FORCE_COLOR").env_remove("PY_COLORS");
         command.env("PATH", search_path()).env("PYTHONUNBUFFERED", "1").envs(self.environment.iter().cloned());
         command.stdin(Stdio::null()).stdout(Stdio::piped());
         // A suite that runs alone at a terminal keeps cargo's colours and progress bar.

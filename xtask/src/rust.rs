@@ -4,7 +4,7 @@ use crate::needs::{self, GIT, GO, OF_RUST_TESTS, PYTHON};
 use crate::run::{Result, Runner, path, root};
 use crate::suite::{Suite, suite};
 use crate::tidy;
-use crate::tools::{self, WORKSPACE, ours};
+use crate::tools::{self, Install, WORKSPACE, ours};
 use std::collections::BTreeMap;
 use std::process::Command;
 
@@ -36,7 +36,7 @@ pub(crate) const PROOFS: &[Suite] = &[
     TESTS.named("jobs").with_args("--nocapture recipes:: supervise::"),
     TESTS
         .named("gate")
-        .with_args("--nocapture gate::chaos gate::once::the_key")
+        .with_args("--nocapture gate::chaos gate::once:: gate::retries::one_command")
         .with_environment(&[("GATE_PROOF", "whole")]),
     TESTS.named("steps").with_args("steps::").with_environment(&[("TENURE_THINGS", "100000")]),
     suite("properties", &[], "", properties),
@@ -62,13 +62,17 @@ fn properties(t: &Runner, args: &[&str]) -> Result {
 
 /// Runs what plain `cargo test` runs, and then each ignored test whose needs are met.
 fn tests(t: &Runner, args: &[&str]) -> Result {
+    if let Some(flag) = args.iter().find(|arg| ["-q", "--quiet"].contains(arg) || arg.starts_with("--format")) {
+        return Err(format!("{flag} is not supported, because it hides which tests are ignored"));
+    }
     tools::build(t)?;
     let cargo_test = format!("test --no-fail-fast --bins --tests {WORKSPACE} --");
     let plain = t.cargo(&cargo_test, args);
     let ignored = std::mem::take(&mut t.results().ignored);
     let (mut runnable, mut used, mut skipped) = (Vec::new(), Vec::new(), BTreeMap::<String, usize>::new());
     for (name, reason) in &ignored {
-        let needs = needs::parse(reason).map_err(|error| format!("{name} is ignored, so {error}"))?;
+        let needs = needs::parse(reason).map_err(|error| format!("{name} is ignored, so {error}"));
+        let Some(needs) = t.or_fail(needs) else { continue };
         match needs::unmet(needs.iter().copied()) {
             Some(unmet) => *skipped.entry(unmet).or_default() += 1,
             None => {
@@ -84,14 +88,19 @@ fn tests(t: &Runner, args: &[&str]) -> Result {
     if runnable.is_empty() {
         return plain;
     }
+    let programs: [(_, _, Install); 4] = [
+        (&PYTHON, "OPENAPI_VALIDATOR", tools::openapi_validator),
+        (&PYTHON, "GUNICORN", tools::gunicorn),
+        (&PYTHON, "TENURE_JSON_SCHEMA_SUITE", tools::json_schema_suite),
+        (&GO, "GATE_PROXY", tools::gate_proxy),
+    ];
     let mut t = t.clone();
-    if used.contains(&&PYTHON) {
-        t = t.with("OPENAPI_VALIDATOR", &tools::openapi_validator(&t)?).with("GUNICORN", &tools::gunicorn(&t)?);
-        t = t.with("TENURE_JSON_SCHEMA_SUITE", &tools::json_schema_suite(&t)?);
+    for (_, variable, install) in programs.into_iter().filter(|(need, ..)| used.contains(need)) {
+        if let Some(program) = t.or_fail(install(&t)) {
+            t = t.with(variable, &program);
+        }
     }
-    if used.contains(&&GO) {
-        t = t.with("GATE_PROXY", &tools::gate_proxy(&t)?);
-    }
+    runnable.extend(args.iter().find(|arg| **arg == "--nocapture"));
     plain.and(t.cargo(&format!("{cargo_test} --ignored --exact"), &runnable))
 }
 

@@ -3,7 +3,7 @@
 //! A suite is named `group` or `group/part`. The parts of a group may share files, so they run one
 //! after the other. Different groups may run at the same time.
 
-use crate::needs::{self, Need};
+use crate::needs::{self, Need, ROOT};
 use crate::results::Results;
 use crate::run::{Result, Runner, is_ci, lock};
 use std::fmt::Write as _;
@@ -69,8 +69,8 @@ struct Finished {
 pub(crate) struct Session {
     /// The command line before the name of a suite.
     command: &'static str,
-    /// With more than one suite, each line of output begins with the name of its suite.
-    has_prefixes: bool,
+    /// The suites in the order of the report.
+    names: Vec<&'static str>,
     began: Instant,
     finished: Mutex<Vec<Finished>>,
 }
@@ -79,13 +79,16 @@ impl Session {
     /// Gets what these suites need from the system.
     pub(crate) fn new(command: &'static str, suites: &[Suite]) -> Self {
         let began = Instant::now();
-        needs::install(&suites.iter().flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>());
-        Self { command, has_prefixes: suites.len() > 1, began, finished: Mutex::default() }
+        // No package helps a suite that lacks root.
+        let possible = suites.iter().filter(|suite| !suite.needs.contains(&ROOT) || ROOT.is_met());
+        needs::install(&possible.flat_map(|suite| suite.needs.iter().chain(suite.wants)).collect::<Vec<_>>());
+        Self { command, names: suites.iter().map(|suite| suite.name).collect(), began, finished: Mutex::default() }
     }
 
     /// Runs a suite, and returns false if it fails.
     pub(crate) fn run(&self, suite: &Suite, args: &[&str]) -> bool {
-        let prefix = if self.has_prefixes { format!("[{}] ", suite.name) } else { String::new() };
+        let has_prefix = self.names.len() > 1;
+        let prefix = if has_prefix { format!("[{}] ", suite.name) } else { String::new() };
         let runner = suite.environment.iter().fold(Runner::with_prefix(prefix), |t, (name, value)| t.with(name, value));
         let began = Instant::now();
         let default_args: Vec<&str> = suite.default_args.split_whitespace().collect();
@@ -94,14 +97,18 @@ impl Session {
             runner.results().skipped.push(format!("needs {unmet}"));
         } else {
             error = (suite.run)(&runner, if args.is_empty() { &default_args } else { args }).err();
-            // A suite that reports no tests counts as one.
             let mut results = runner.results();
-            results.failed = results.failed.max(error.is_some().into());
-            results.passed = results.passed.max((results.failed == 0 && results.skipped.is_empty()).into());
+            results.failed = results.failed.max(error.is_some().into()).max(results.failures.len() as u64);
+            match (results.passed, results.failed, results.skipped.len(), results.has_totals) {
+                (0, 0, 0, true) => (results.failed, error) = (1, Some("no test matches".to_owned())),
+                // A check such as `format` counts as one test.
+                (0, 0, 0, false) => results.passed = 1,
+                _ => {}
+            }
         }
         let (results, time) = (std::mem::take(&mut *runner.results()), began.elapsed());
         let has_passed = results.failed == 0;
-        if self.has_prefixes {
+        if has_prefix {
             runner.print(&format!("{} after {}", verdict(&results), minutes(time)));
         }
         lock(&self.finished).push(Finished { name: suite.name, time, results, error });
@@ -119,11 +126,17 @@ impl Session {
         });
     }
 
-    /// Prints the report.
+    /// Prints the report. A run in which everything was skipped has not succeeded.
     pub(crate) fn close(self) -> ExitCode {
-        let (text, failed) = report(&lock(&self.finished), self.command, self.began.elapsed(), is_ci());
+        let mut finished = lock(&self.finished);
+        finished.sort_by_key(|suite| self.names.iter().position(|name| *name == suite.name));
+        let (text, failed) = report(&finished, self.command, self.began.elapsed(), is_ci());
         Runner::default().print(&text);
-        if failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+        if failed == 0 && finished.iter().any(|suite| suite.results.passed > 0) {
+            ExitCode::SUCCESS
+        } else {
+            ExitCode::FAILURE
+        }
     }
 }
 
@@ -208,6 +221,12 @@ mod tests {
         let exits = suite("a", &[], "", |t, _| shell(t, "echo 3 passed, 0 failed; exit 1"));
         let counts = suite("b", &[], "", |t, _| shell(t, "echo 1 passed, 2 failed"));
         assert_eq!(run(&[exits, counts], false).1, 3);
+    }
+
+    #[test]
+    fn a_filter_that_selects_no_test_is_a_failure() {
+        let (text, failed) = run(&[suite("a", &[], "", |t, _| shell(t, "echo 0 passed, 0 failed"))], false);
+        assert!(text.contains("FAILED a: no test matches") && failed == 1, "{text}");
     }
 
     #[test]

@@ -13,10 +13,10 @@ pub(crate) const WORKSPACE: &str = "--workspace";
 
 const QUIET_PIP: &str = "--quiet --disable-pip-version-check";
 
-type Install = fn(&Runner) -> Result<String>;
+pub(crate) type Install = fn(&Runner) -> Result<String>;
 
 /// What `cargo xtask test` downloads, with the package manager that does it.
-pub(crate) const DOWNLOADS: [(&Need, &str, Install); 15] = [
+pub(crate) const DOWNLOADS: [(&Need, &str, Install); 16] = [
     (&GO, "etcd", etcd),
     (&GO, "a reverse proxy", gate_proxy),
     (&PYTHON, "OpenAPI tools", openapi_validator),
@@ -30,6 +30,7 @@ pub(crate) const DOWNLOADS: [(&Need, &str, Install); 15] = [
     (&PYTHON, "the test suite of JSON Schema", json_schema_suite),
     (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/clients/java")),
     (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
+    (&NODE, "TypeScript", |t| node_modules(t, "clients/typescript")),
     (&NODE, "etcd3", |t| node_modules(t, "tests/clients/node")),
     (&NODE, "node-zookeeper-client", |t| node_modules(t, "tests/zookeeper/node")),
 ];
@@ -53,7 +54,8 @@ pub(crate) fn release(t: &Runner, package: &str) -> Result<String> {
 /// Builds a Go package from the module in `directory`.
 pub(crate) fn build_go(t: &Runner, directory: &str, package: &str, name: &str) -> Result<String> {
     let program = built(name);
-    once(&program, || t.plain().in_directory(directory).run("go", "build -o", &[&program, package]))?;
+    once(&program, || t.plain().in_directory(directory).run("go", "build -o", &[&program, package]))
+        .map_err(|error| format!("cannot build {name}: {error}"))?;
     Ok(program)
 }
 
@@ -135,7 +137,7 @@ pub(crate) fn python_consul(t: &Runner) -> Result<String> {
 
 /// pytest for the tests of py-consul, and its source package, which contains them.
 pub(crate) fn py_consul(t: &Runner) -> Result<(String, String)> {
-    let packages = "pytest==9.2.0 pytest-xdist==3.9.0 pytest-asyncio==1.5.0 pytest-rerunfailures==16.7 \
+    let packages = "pytest==9.2.0 pytest-xdist==3.9.0 pytest-asyncio==1.5.0 \
                     aiohttp==3.14.5 requests==2.34.2";
     let tools = python(t, "py-consul", packages)?;
     Ok((format!("{tools}/bin/pytest"), python_source(t, &tools, "py-consul", "1.8.0")?))
@@ -147,9 +149,10 @@ pub(crate) fn consul_template(t: &Runner) -> Result<String> {
 }
 
 pub(crate) fn cargo_deny(t: &Runner) -> Result<String> {
-    if t.run("sh", "-c", &["command -v cargo-deny"]).is_ok() {
+    if t.run("sh", "-c", &["command -v cargo-deny > /dev/null"]).is_ok() {
         return Ok("cargo-deny".to_owned());
     }
+    t.print("Installing cargo-deny into target/tools, which takes some minutes.");
     // Without optimisations: it runs for a second, but would take minutes to optimise.
     let tools = path("target/tools/deny");
     t.run(env!("CARGO"), "install --quiet --debug --locked cargo-deny --root", &[&tools])?;
@@ -168,11 +171,13 @@ pub(crate) fn jars(t: &Runner, name: &str, project: &str) -> Result<String> {
     })
 }
 
-/// Installs the packages that the `package.json` in `project` lists.
+/// Installs the packages of a project for Node, from its lock file if it has one.
 pub(crate) fn node_modules(t: &Runner, project: &str) -> Result<String> {
-    installed(&format!("{project}/node_modules"), &read(&format!("{project}/package.json"))?, |_| {
-        t.plain().in_directory(project).run("npm", "install --no-package-lock --silent", &[])
-    })
+    let (list, npm) = match read(&format!("{project}/package-lock.json")) {
+        Ok(locked) => (locked, "ci --silent"),
+        Err(_) => (read(&format!("{project}/package.json"))?, "install --no-package-lock --silent"),
+    };
+    installed(&format!("{project}/node_modules"), &list, |_| t.plain().in_directory(project).run("npm", npm, &[]))
 }
 
 fn pytest(t: &Runner, name: &str, packages: &str) -> Result<String> {

@@ -16,7 +16,7 @@ const DIFF: Suite = suite("zookeeper/diff", &[PYTHON, JAVA], "--seeds 60", |t, a
 const MOVE: Suite =
     suite("zookeeper/move", &[PYTHON, JAVA], "", |t, args| with_zookeeper(&beside(t)?, "move.py", args));
 /// These modules call most functions of a client, and its recipes. Each process has three members.
-const KAZOO: Suite = suite(
+pub(crate) const KAZOO: Suite = suite(
     "zookeeper/kazoo",
     &[PYTHON],
     "-n 6 kazoo.tests.test_client kazoo.tests.test_lock kazoo.tests.test_watchers",

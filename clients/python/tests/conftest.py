@@ -22,6 +22,14 @@ HERE = Path(__file__).parent
 numbers = itertools.count()
 
 
+def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
+    """Prints the totals in the format that all suites of the repository share."""
+    passed, failed, errors = (
+        len(terminalreporter.stats.get(outcome, [])) for outcome in ("passed", "failed", "error")
+    )
+    terminalreporter.write_line(f"{passed} passed, {failed + errors} failed")
+
+
 @pytest.fixture(autouse=True)
 def limits() -> Iterator[pytest.MonkeyPatch]:
     """Makes the client patient, and ends a test that hangs."""
