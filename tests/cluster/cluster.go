@@ -1,6 +1,7 @@
 package main
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -11,12 +12,15 @@ import (
 	"time"
 
 	pb "go.etcd.io/etcd/api/v3/etcdserverpb"
+	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 	clientv3 "go.etcd.io/etcd/client/v3"
 	"go.uber.org/zap"
 	"golang.org/x/sys/unix"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/status"
 
 	"tenure.dev/tests/launch"
 )
@@ -133,6 +137,24 @@ func (c *cluster) call(index int, limit time.Duration, f func(context.Context, *
 	ctx, cancel := context.WithTimeout(context.Background(), limit)
 	defer cancel()
 	return f(ctx, conn)
+}
+
+// despiteElections repeats a call while it times out or the cluster is unavailable. It returns any
+// other error at once.
+func despiteElections(call func() error) (err error) {
+	late := launch.Until(progressLimit, func() error {
+		err = call()
+		code := status.Code(err)
+		// The client library replaces the status by errors of its own.
+		if known := (rpctypes.EtcdError{}); errors.As(err, &known) {
+			code = known.Code()
+		}
+		if code == codes.Unavailable || code == codes.DeadlineExceeded || errors.Is(err, context.DeadlineExceeded) {
+			return err
+		}
+		return nil
+	})
+	return cmp.Or(late, err)
 }
 
 // leader asks every member, and returns the leader of the newest term.

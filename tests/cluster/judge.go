@@ -48,8 +48,7 @@ func readEnds(c *cluster, h *history) (*ends, error) {
 		})
 	})
 	e := &ends{}
-	// An election may interrupt the read.
-	if err := launch.Until(progressLimit, func() error { return c.readRegisters(h, e) }); err != nil {
+	if err := despiteElections(func() error { return c.readRegisters(h, e) }); err != nil {
 		return nil, err
 	}
 	for i := range c.members {

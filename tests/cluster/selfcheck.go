@@ -345,14 +345,13 @@ func (t *test) checkAskers(n *nemesis) {
 			fmt.Println("ok   detected: " + name)
 		}
 	}
+	if _, err := c.progress(all(t.o.members), progressLimit); err != nil {
+		t.check("the cluster is healthy", err)
+		return
+	}
 	// Five of nine checks must fail: the writes and reads of both waves, and /readyz.
-	// After an election, the cluster has to become healthy first.
-	noticed("a healthy cluster does not refuse like a minority", launch.Until(launch.Timeout, func() error {
-		if wrong := slices.DeleteFunc(n.refusals([]int{0}), func(a answer) bool { return a.err == nil }); len(wrong) != 5 {
-			return fmt.Errorf("%d checks fail", len(wrong))
-		}
-		return nil
-	}) == nil)
+	wrong := slices.DeleteFunc(n.refusals([]int{0}), func(a answer) bool { return a.err == nil })
+	noticed("a healthy cluster does not refuse like a minority", len(wrong) == 5)
 	if c.net != nil {
 		wanted := noCuts(t.o.members)
 		wanted.both(0, 1)

@@ -335,7 +335,7 @@ func (w *clients) watchersCatchUp(c *cluster) (time.Duration, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), progressLimit)
 	defer cancel()
 	// An election may interrupt the write, and each key must be written only once.
-	err = launch.Until(progressLimit, func() error {
+	err = despiteElections(func() error {
 		_, err := client.Txn(ctx).If(clientv3.Compare(clientv3.Version(key), "=", 0)).Then(clientv3.OpPut(key, key)).Commit()
 		return err
 	})

@@ -2,8 +2,8 @@
 
     PYTHONPATH=. pytest -p py_consul_plugin -o addopts= --confcutdir SOURCE/tests SOURCE/tests
 
-It replaces the fixtures of the package's outer conftest.py, which start Consul with Docker. Some
-tests sleep for a fixed time, so the package runs them with `--reruns=3`.
+It replaces the fixtures of the package's outer conftest.py, which start Consul with Docker. The
+package repeats failed tests, because some sleep for a fixed time. Here each test runs once.
 """
 
 import os

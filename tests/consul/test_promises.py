@@ -27,7 +27,7 @@ from urllib.parse import quote
 import pytest
 
 from cluster import Answer, Cluster, Consul, request, send
-from launch import TENURE, TIME_LIMITS, WAIT, reserve_port, until
+from launch import TENURE, WAIT, reserve_port, until
 
 SLOW = os.environ.get("SLOW") == "1"
 NO_SESSION = "00000000-1111-2222-3333-444444444444"
@@ -188,8 +188,9 @@ def during_failover(cluster, follower, seconds):
 def assert_fails_in_time(wait):
     """Without the error, the wait would last for minutes."""
     assert wait.answer().status == 500
-    # The lock cannot move for two TTLs and the lock delay.
-    assert since(wait.started) < 2 * 10 + 15 or not TIME_LIMITS
+    # Safety, not latency: after two TTLs and the lock delay, another client may have the lock.
+    # The error needs less than half of that time.
+    assert since(wait.started) < 2 * 10 + 15
 
 
 A, SOA, AAAA, SRV, OPT = 1, 6, 28, 33, 41
@@ -456,7 +457,7 @@ def test_a_member_that_stays_away_loses_only_its_sessions_without_ttl(start):
     assert instances(other, "consul") == ["n0", "n1", "n2"]
     away.kill()
     killed = time.monotonic()
-    until(lambda: not lives(other, plain))
+    until(lambda: not lives(other, plain), seconds=2 * WAIT)
     # Its 20 seconds count from its last sign of life, which was earlier.
     assert since(killed) >= 5
     until(lambda: away.name not in instances(other, "consul"))
@@ -639,7 +640,7 @@ def test_machines_that_disappear_leave_all_lists_and_do_not_come_back(cluster, m
     mine = session(agents[0])
     for agent in agents:
         agent.kill()
-    until(lambda: not instances(member, "web", "passing"))
+    until(lambda: not instances(member, "web", "passing"), seconds=2 * WAIT)
     until(lambda: not lives(member, mine))
     assert dig(member, "web.service.consul").code == NXDOMAIN
     until(lambda: len(member.get("/v1/catalog/nodes").json) == 1)

@@ -219,9 +219,9 @@ def test_an_open_page_costs_little(cluster, browser):
 # ---- Browsers that lose their network ----
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
 def test_nothing_is_left_of_browsers_that_vanished(vanished):
     member, when = vanished
-    if not when:
-        pytest.skip("this needs root and network namespaces")
+    assert when, f"no network namespace: {os.environ['PAGE_NETWORK_ERROR']}"
     rest = max(1, 30 - (time.monotonic() - when)) if TIMED else WAIT
     until(lambda: figures(member) == (1, 0), "all connections and streams to end", seconds=rest)

@@ -1,12 +1,12 @@
 """Simulates browsers whose machine loses its network, so that no connection is closed.
 
-The other machine is a network namespace. This needs root; without it, `cut_off` yields None.
+The other machine is a network namespace. If it cannot be created, `cut_off` yields None, and
+`PAGE_NETWORK_ERROR` says why: only the test that needs it must fail, not the whole run.
 """
 
 import contextlib
 import json
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -26,7 +26,7 @@ sys.stdin.read()
 
 
 def ip(line):
-    return subprocess.run(["ip", *line.split()], capture_output=True, text=True)
+    return subprocess.run(f"ip {line}", shell=True, capture_output=True, text=True)
 
 
 def figures(member):
@@ -49,7 +49,8 @@ def networks(count):
     try:
         for worker in range(count):
             space, link, network = names(worker)
-            if os.geteuid() != 0 or not shutil.which("ip") or ip(f"netns add {space}").returncode:
+            if (done := ip(f"netns add {space}")).returncode:
+                os.environ["PAGE_NETWORK_ERROR"] = done.stderr
                 del os.environ["PAGE_NETWORK"]
                 break
             made.append((space, link))

@@ -10,6 +10,7 @@ import atexit
 from kazoo.testing import harness
 
 from cluster import Cluster, Member
+from launch import TIME_LIMITS
 from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
 # Tests that are left out, and why. Those of SASL skip themselves.
@@ -19,6 +20,9 @@ LEFT_OUT = {
     "TestReconfig::": "`tenure member` changes the members, and this protocol cannot",
     "TestSSLClient::": "asks the harness for the certificates of a Java server",
 }
+if not TIME_LIMITS:
+    # This also matches test_watch_iterations.
+    LEFT_OUT["KazooPatientChildrenWatcherTests::test_watch"] = "asserts times of a second or less"
 
 
 class KazooMember(Member):

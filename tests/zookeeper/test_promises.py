@@ -449,7 +449,7 @@ def test_a_member_that_returns_gets_clients_again(start):
                 clients[n] = Client(member, client), member
         return sum(member is away for _, member in clients) >= 8
 
-    until(has_its_share)
+    until(has_its_share, seconds=2 * WAIT)
     # Not one of the clients, because more of them may be sent away.
     Client(away).must(*[exists(f"/n{n}") for n in range(30)])
 

@@ -8,7 +8,7 @@ use crate::tools::{self, build_go};
 
 const GO_CLIENT: Suite =
     suite("consul/go", &[PYTHON, GO], "", |t, args| beside(t)?.run("python3", "go_client.py", args));
-pub(crate) const PROMISES: Suite =
+const PROMISES: Suite =
     suite("consul/promises", &[PYTHON], "-n 8 test_promises.py test_python_consul.py", |t, args| {
         pytest(&beside(t)?, args)
     });

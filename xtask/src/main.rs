@@ -113,7 +113,6 @@ fn proofs() -> Vec<Suite> {
         clients::CONFORMANCE.named("latency/conformance"),
         zookeeper::PROMISES.named("latency/zookeeper"),
         zookeeper::KAZOO.named("latency/kazoo"),
-        consul::PROMISES.named("latency/consul"),
         etcd::CLUSTER.named("latency/cluster"),
     ];
     let latency = latency.map(|it| it.with_environment(&[("TENURE_TIME_LIMITS", "1"), ("RUST_TEST_THREADS", "2")]));

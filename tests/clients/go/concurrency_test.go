@@ -14,6 +14,8 @@ import (
 	"go.etcd.io/etcd/client/v3/concurrency"
 	recipes "go.etcd.io/etcd/client/v3/experimental/recipes"
 	"google.golang.org/grpc"
+
+	"tenure.dev/tests/launch"
 )
 
 func session(t *testing.T, client *clientv3.Client, ttl int) *concurrency.Session {
@@ -112,11 +114,15 @@ func TestMutexIsFreedByDeath(t *testing.T) {
 		t.Fatal(err)
 	}
 	p.hold()
+	held := time.Now()
 	if err := concurrency.NewMutex(session(t, client, 30), prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)
 	}
 	if took := time.Since(begun); took < shortTTL*time.Second {
 		t.Errorf("it was taken over after %v, but the lease has %d s", took, shortTTL)
+	}
+	if took := time.Since(held); took > launch.Limit((shortTTL+6)*time.Second) {
+		t.Errorf("it was taken over %v after the last renewal, but the lease has %d s", took, shortTTL)
 	}
 }
 

@@ -259,6 +259,7 @@ type book struct {
 	pairs    map[string]int64 // pair name -> highest number acknowledged or read
 	content  map[int64]string // mod_revision -> what was first seen under it
 	leases   map[int64]string // granted and acknowledged, with the key attached
+	given    map[int64]bool   // exclusive register: the counts whose write was acknowledged
 	revision int64
 	counter  int64 // exclusive register: highest count acknowledged or read
 	token    int64 // the newest owner's token seen in the register
@@ -270,7 +271,7 @@ type book struct {
 
 func newBook() *book {
 	return &book{unique: map[string]int64{}, maybe: map[string]bool{}, hot: map[string]int64{}, pairs: map[string]int64{},
-		content: map[int64]string{}, leases: map[int64]string{}}
+		content: map[int64]string{}, leases: map[int64]string{}, given: map[int64]bool{}}
 }
 
 func (b *book) problem(format string, args ...any) {
@@ -465,9 +466,11 @@ func (b *book) lockAndCount(ctx context.Context, client *clientv3.Client, owner 
 			if previous > token {
 				b.problem("K5: the owner with token %d read a register written under the later token %d", token, previous)
 			}
-			if count+1 <= known {
+			// Two holders at once both know the same count, so `known` alone would miss them.
+			if count+1 <= known || b.given[count+1] {
 				b.problem("K5: count %d was given twice, now to %s", count+1, owner)
 			}
+			b.given[count+1] = true
 			b.readRegister(count+1, token)
 			b.sawRevision(resp.Header.Revision)
 			b.sawContent(resp.Header.Revision, "register", register, value)
