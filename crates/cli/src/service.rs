@@ -1,7 +1,9 @@
 //! `tenure service`: finds and watches instances of services, and registers one while a command
 //! runs.
 
+use std::cell::Cell;
 use std::ffi::OsString;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
@@ -268,7 +270,8 @@ async fn run_registered(
     signals: &mut Signals,
 ) -> Done {
     let mut running = std::pin::pin!(command.run());
-    let mut registering = std::pin::pin!(register_later(register));
+    let is_asking = Cell::new(false);
+    let mut registering = std::pin::pin!(register_later(register, &is_asking));
     let (mut is_missing, mut leaving) = (registered.is_none(), None);
     let ended = loop {
         tokio::select! {
@@ -300,9 +303,21 @@ async fn run_registered(
             }
         }
     };
-    if let Some(leaving) = leaving.or(registered.take().map(leave))
-        && timeout(common.stretched(GOODBYE), leaving).await.is_err()
-    {
+    let removal = async {
+        // The server may have registered the instance already, and only the response is missing.
+        let response = |cx: &mut Context<'_>| match registering.as_mut().poll(cx) {
+            Poll::Pending if is_asking.get() => Poll::Pending,
+            Poll::Pending => Poll::Ready(None),
+            Poll::Ready(done) => Poll::Ready(done.ok()),
+        };
+        if is_asking.get() {
+            registered = std::future::poll_fn(response).await;
+        }
+        if let Some(leaving) = leaving.or(registered.map(leave)) {
+            let _ = leaving.await;
+        }
+    };
+    if timeout(common.stretched(GOODBYE), removal).await.is_err() {
         err!("warning: the registration was not removed (no answer); it ends with its check or its ttl");
     }
     ended?.done()
@@ -312,11 +327,17 @@ fn is_outage(error: &Error) -> bool {
     exit_of(error) == exit::UNAVAILABLE
 }
 
-/// Registers as soon as a server answers.
-async fn register_later(register: impl AsyncFn() -> Result<Registered, Error>) -> Result<Registered, Error> {
+/// Registers as soon as a server answers. `is_asking` is true while a request is under way.
+async fn register_later(
+    register: impl AsyncFn() -> Result<Registered, Error>,
+    is_asking: &Cell<bool>,
+) -> Result<Registered, Error> {
     loop {
         sleep(REGISTER_EVERY).await;
-        match register().await {
+        is_asking.set(true);
+        let result = register().await;
+        is_asking.set(false);
+        match result {
             Err(error) if is_outage(&error) => {}
             done => return done,
         }

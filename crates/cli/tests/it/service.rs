@@ -4,12 +4,12 @@
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU16, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::common::{LIMIT, Server, free_address, http, json, metric, ok, tenure, wait_for};
 use crate::rust_client::{self, HOUR, connect, within_limit};
-use crate::supervise::{Process, tenure_at};
+use crate::supervise::{Process, lives, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
@@ -406,6 +406,42 @@ fn a_command_starts_without_a_server_and_is_registered_later() {
     run.signal(Signal::TERM);
     assert_eq!(run.wait(), Some(128 + 15));
     assert_eq!(health(&at, "job", "j"), "absent");
+}
+
+#[test]
+fn a_late_registration_is_removed_even_if_its_response_comes_after_the_end() {
+    let (server, relay) = (Server::start(&[]), free_address());
+    let mut run = run_job(&relay, "echo $$; exec sleep 600");
+    wait_for("the command", || run.stdout().ends_with('\n'));
+    // The relay holds back all responses from the registration on, until this lock is released.
+    let gate = Arc::new(std::sync::Mutex::new(()));
+    let closed = gate.lock().unwrap();
+    let (listener, address, shared) = (TcpListener::bind(&relay).unwrap(), server.address.clone(), gate.clone());
+    std::thread::spawn(move || {
+        for client in listener.incoming().flatten() {
+            let (member, has_asked) = (TcpStream::connect(&address).unwrap(), Arc::new(AtomicBool::new(false)));
+            for (from, to, is_request) in [(&client, &member, true), (&member, &client, false)] {
+                let (mut from, mut to) = (from.try_clone().unwrap(), to.try_clone().unwrap());
+                let (gate, has_asked, mut buffer) = (shared.clone(), has_asked.clone(), [0; 4_096]);
+                std::thread::spawn(move || {
+                    while let Ok(length @ 1..) = from.read(&mut buffer) {
+                        if is_request {
+                            has_asked.fetch_or(buffer[..length].windows(3).any(|it| it == b"job"), Ordering::SeqCst);
+                        } else if has_asked.load(Ordering::SeqCst) {
+                            drop(gate.lock());
+                        }
+                        let _ = to.write_all(&buffer[..length]);
+                    }
+                });
+            }
+        }
+    });
+    wait_for_health(&server.address, "job", "j", "passing");
+    run.signal(Signal::TERM);
+    wait_for("the end of the command", || !lives(run.stdout().trim()));
+    drop(closed);
+    assert_eq!(run.wait(), Some(128 + 15));
+    assert_eq!(health(&server.address, "job", "j"), "absent");
 }
 
 #[test]
