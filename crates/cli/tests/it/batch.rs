@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use crate::common::{Server, http, metric};
+use crate::common::{Server, http, metric, wait_for};
 
 fn batch(server: &Server, calls: Value) -> Vec<Value> {
     let answer = server.post("/v1/batch", json!({ "calls": calls }).to_string());
@@ -101,15 +101,13 @@ fn the_changes_of_a_batch_share_a_sync() {
     let syncs = || metric(&server.address, "etcd_disk_wal_fsync_duration_seconds_count");
     // A lone caller runs the core itself, which could give each of its changes a turn.
     (0..20).for_each(|_| drop(batch(&server, json!([put("a")]))));
-    let needed = (0..11).map(|_| {
+    // A batch whose thread is descheduled halfway needs more syncs, so this waits for a series.
+    let needs_few = |_| {
         let before = syncs();
         assert_eq!(statuses(&batch(&server, vec![put("a"); 20].into())), [200; 20]);
-        (syncs() - before) as u32
-    });
-    // A batch whose thread is descheduled halfway needs more, so only the median counts.
-    let mut needed: Vec<_> = needed.collect();
-    needed.sort_unstable();
-    assert!((1..4).contains(&needed[needed.len() / 2]), "{needed:?}");
+        (1.0..4.0).contains(&(syncs() - before))
+    };
+    wait_for("six batches in a row with few syncs", || (0..6).all(needs_few));
 }
 
 #[test]

@@ -56,16 +56,17 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     // Reading the metrics counts as traffic.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
-    // The member also makes commits of its own as time passes, so only the median counts.
+    // The member also makes commits of its own as time passes. They can only add to the count, so
+    // the lowest one is that of a request.
     let syncs = || metric(gate.records(), "etcd_disk_wal_fsync_duration_seconds_count");
-    let needed = (41..=61).map(|n| {
+    let (mut requests, mut fewest) = (41.., f64::MAX);
+    wait_for("a request with only two syncs", || {
         let before = syncs();
-        post(n);
-        (syncs() - before) as u32
+        post(requests.next().unwrap());
+        fewest = fewest.min(syncs() - before);
+        fewest <= 2.0
     });
-    let mut needed: Vec<_> = needed.collect();
-    needed.sort_unstable();
-    assert_eq!(needed[needed.len() / 2], 2, "{needed:?}");
+    assert_eq!(fewest, 2.0);
 }
 
 #[test]
