@@ -52,6 +52,8 @@ public class Jetcd {
     }
 
     public static void main(String[] args) {
+        // Otherwise jetcd's Vert.x creates a temporary directory, which `halt` would leave behind.
+        System.setProperty("vertx.disableFileCPResolving", "true");
         Map<String, Body> tests = new LinkedHashMap<>();
         tests.put("put, get and delete", Jetcd::putGetDelete);
         tests.put("ranges", Jetcd::ranges);

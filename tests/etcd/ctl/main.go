@@ -264,8 +264,9 @@ func withPair(refCmd, subjectCmd, scratch string, body func(ref, sub *side)) err
 	for _, each := range []struct{ name, command string }{{"reference", refCmd}, {"subject", subjectCmd}} {
 		command := each.command
 		if !launch.IsEtcd(command) && !strings.Contains(command, "{peer}") {
-			// After `member add`, a lone member listens for peers.
-			command += " --peer-listen {ip}:{peer}"
+			// After `member add`, a lone member listens for peers. Hundreds of steps log in, and a
+			// debug build needs seconds for a password with the default cost.
+			command += " --peer-listen {ip}:{peer} --bcrypt-cost 4"
 		}
 		dir := filepath.Join(scratch, each.name)
 		if err := os.MkdirAll(dir, 0o755); err != nil {
