@@ -741,6 +741,14 @@ async fn native_json_refuses_what_it_does_not_know() {
     check("POST", "/v1/locks:acquire", &large, 413, "TOO_LARGE", "larger").await;
 }
 
+/// The request is larger than the buffers of both sockets, and is sent before anything is read.
+#[tokio::test]
+async fn a_client_that_is_still_sending_gets_its_refusal() {
+    let server = start().await;
+    let (status, _, response) = http1(server.address, "POST", "/v1/kv:put", "", &" ".repeat(48 << 20)).await;
+    assert!(status == 413 && response.contains("TOO_LARGE"), "{response}");
+}
+
 #[tokio::test]
 async fn the_idempotency_key_is_the_request_id() {
     let server = start().await;

@@ -3,7 +3,9 @@
 use std::convert::Infallible;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::Request;
@@ -21,14 +23,22 @@ use crate::limits::account::SMALL;
 /// Bytes of headers that hyper buffers for one request.
 const BUFFER_BYTES_MAX: usize = 64 << 10;
 
+/// How long a client may continue to send a request that was refused.
+const LINGER: Duration = Duration::from_secs(30);
+
 pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: Arc<Usage>) {
     socket.count_heads(usage.clone());
     let (shared, address) = (app.clone(), peer.address);
+    // Whether the last request had a body and was refused, perhaps before its end.
+    let refused_body = Arc::new(AtomicBool::new(false));
+    let flag = refused_body.clone();
     let service = hyper::service::service_fn(move |request: Request<hyper::body::Incoming>| {
-        let (app, peer, open) = (shared.clone(), peer.clone(), usage.call());
+        let (app, peer, open, refused_body) = (shared.clone(), peer.clone(), usage.call(), flag.clone());
         async move {
+            let has_body = !request.body().is_end_stream();
             let request = request.map(|body| body.map_err(Into::into).boxed_unsync());
             let response = answer(&app, request, peer).await;
+            refused_body.store(has_body && !response.status().is_success(), Ordering::Relaxed);
             Ok::<_, Infallible>(response.map(|body| match body.size_hint().exact() {
                 Some(len) if len <= SMALL as u64 => body,
                 // Sending it may take long, and the connection is in use until then.
@@ -36,26 +46,37 @@ pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: 
             }))
         }
     });
-    let connection = hyper::server::conn::http1::Builder::new()
+    let mut connection = hyper::server::conn::http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(app.config.header_timeout)
         // Scripts look for headers as Consul spells them.
         .title_case_headers(app.is_for_consul)
         .max_buf_size(BUFFER_BYTES_MAX)
         .serve_connection(TokioIo::new(socket), service);
-    let mut connection = std::pin::pin!(connection);
     let mut bell = app.stop.bell();
     let mut stopping = false;
     let served = std::future::poll_fn(|cx| {
         if !stopping && bell.has_rung(&app.stop, cx) {
             stopping = true;
-            connection.as_mut().graceful_shutdown();
+            Pin::new(&mut connection).graceful_shutdown();
         }
-        connection.as_mut().poll(cx)
+        Pin::new(&mut connection).poll(cx)
     })
     .await;
     if let Err(error) = served {
         tracing::debug!(peer = %address, %error, "an HTTP/1.1 connection ended early");
+    } else if !stopping && refused_body.load(Ordering::Relaxed) {
+        // Closing a socket with unread data resets the connection. A client that is still sending
+        // would get that error instead of the refusal (RFC 9112, section 9.6).
+        let socket = connection.into_parts().io.into_inner();
+        let stopped = std::future::poll_fn(|cx| match bell.has_rung(&app.stop, cx) {
+            true => Poll::Ready(()),
+            false => Poll::Pending,
+        });
+        tokio::select! {
+            () = socket.discard_input(LINGER) => {}
+            () = stopped => {}
+        }
     }
 }
 

@@ -6,6 +6,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use bytes::{Buf, Bytes};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
@@ -109,6 +110,11 @@ impl Socket {
     /// Counts the headers that HTTP/1.1 buffers.
     pub(super) fn count_heads(&mut self, usage: Arc<Usage>) {
         self.heads = Some(Heads { usage, begun: 0, bytes: 0, counted: None });
+    }
+
+    /// Reads and drops what the client sends, until it closes the connection or `limit` has passed.
+    pub(super) async fn discard_input(mut self, limit: Duration) {
+        let _ = tokio::time::timeout(limit, tokio::io::copy(&mut self.stream, &mut tokio::io::sink())).await;
     }
 
     /// The value of the read counter at which reading pauses, until it is set again.
