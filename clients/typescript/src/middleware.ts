@@ -276,6 +276,8 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
   let outcome: unknown;
   let [isHeld, hasLeft, isEnded] = [true, false, false];
   let patience: NodeJS.Timeout | undefined;
+  /** The declared length of the body, and the write that reached it. */
+  let [length, last]: [number, unknown[] | undefined] = [NaN, undefined];
 
   const connect = (to: Socket | null) => Object.assign(response, { socket: to });
   /** Sends what was held back. From now on, everything is sent at once. */
@@ -314,14 +316,20 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
     const passed = given.slice(1).find((it) => typeof it === "object" && it !== null);
     outcome = response.getHeader(OUTCOME);
     response.removeHeader(OUTCOME);
-    headers = kept([...Object.entries(response.getHeaders()), ...entries(passed)]);
+    const all = [...Object.entries(response.getHeaders()), ...entries(passed)];
+    headers = kept(all);
+    length = Number(all.find(([name]) => name.toLowerCase() === "content-length")?.[1]);
     return writeHead.apply(response, given as Parameters<typeof writeHead>);
   } as typeof writeHead;
 
   response.write = function (...given: unknown[]) {
     // Some responses call `write` in their `end`.
     if (!isEnded) keep(given[0], given[1]);
-    if (hasLeft) {
+    if (!hasLeft && !response.headersSent) response.writeHead(response.statusCode);
+    // These bytes complete the response for the caller, whose retry must find it stored.
+    const isLast = !isEnded && size === length;
+    if (isLast) last ??= given.filter((it) => typeof it !== "function");
+    if (hasLeft || isLast) {
       const written = given.find((it) => typeof it === "function") as (() => void) | undefined;
       if (written) process.nextTick(written);
       return true;
@@ -349,6 +357,7 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
       socket.removeListener("close", leave);
       if (hasLeft) return void response.emit("finish");
       if (!isOurs) return void socket.destroy();
+      if (last) write.apply(response, last as Parameters<typeof write>);
       end.apply(response, given as unknown as Parameters<typeof end>);
       release();
     });

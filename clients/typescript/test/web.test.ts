@@ -54,6 +54,16 @@ app.post("/file", keys, (_, response) => {
   count("file");
   response.sendFile(file);
 });
+let [isPartReceived, isSlowEnded] = [false, false];
+app.post("/slow", keys, async (_, response) => {
+  response.set("content-length", "4").write("ab");
+  await until("the first part", () => isPartReceived);
+  response.write("cd");
+  // Time for these bytes to arrive, if they were sent.
+  await client.get("nothing");
+  isSlowEnded = true;
+  response.end();
+});
 /** Aborts a request after it has reached its route. */
 let abandon = new AbortController();
 let isRetried = false;
@@ -186,6 +196,14 @@ describe("express", { concurrency: true }, () => {
       assert.deepEqual([first.status, again.isReplayed, ran[route]], [200, true, 1], route);
       assert(first.body === again.body && first.body.length > 10, route);
     }
+  });
+
+  test("a slow response with a length is only complete when it is stored", async () => {
+    const first = await fetch(`${shop}/slow`, { method: "POST", headers: { user: "ann", "idempotency-key": "slow" } });
+    isPartReceived = true;
+    assert.deepEqual([await first.text(), isSlowEnded], ["abcd", true]);
+    const again = await send(`${shop}/slow`, { key: "slow" });
+    assert.deepEqual([again.body, again.isReplayed], ["abcd", true]);
   });
 
   test("if the caller disconnects, the route continues, and a retry gets its response", async () => {
