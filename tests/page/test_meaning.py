@@ -106,6 +106,7 @@ def test_fast_clicks_are_one_request(cluster, person):
 
 def test_a_key_that_is_held_down_does_not_answer_the_question(cluster, person):
     """The first key press opens the dialog, and the repeated ones would press its button."""
+    person.expects("404")  # The page may read the key once more after it is deleted.
     cluster.put("held/down", "value")
     page = person.at(cluster.url, thing("data", "key", "held/down"))
     page.get_by_role("button", name="Delete", exact=True).focus()
@@ -412,6 +413,7 @@ def test_a_queue_with_the_end_of_a_line_in_its_name(cluster, person):
 def test_a_key_that_changes_while_it_is_edited(cluster, person):
     """The text stays. Save first shows the difference, and then saves the text."""
     person.expects("412")
+    person.expects("404")  # The page may read the key while it is deleted.
     cluster.put("edited", "theirs 0\ncommon")
     page, text = edited(person, cluster, "edited")
     text.fill("mine\ncommon")
@@ -436,6 +438,7 @@ def test_a_key_that_ended_with_its_session_while_it_was_edited(cluster, person):
     """The text can still be saved."""
     person.expects("412")
     person.expects("410")
+    person.expects("404")  # The page may read the key while it is deleted.
     session = cluster.call("sessions:create", ttl_ms=HOUR, name="short")["id"]
     cluster.call("kv:put", key="ended", value="before", session=session)
     page, text = edited(person, cluster, "ended")
