@@ -191,7 +191,8 @@ test("a process that was busy while it connected keeps the connection", async ()
 });
 
 test("a value that is far too large is refused, and does not end the process", async () => {
-  // The server answers and disconnects while the client is still sending.
-  await assert.rejects(client.put("large", "x".repeat(80e6)), { code: "TOO_LARGE" });
+  // The server responds while the client is still sending: this is more than its limit of 4 MiB and
+  // the buffers of the sockets. A much larger value would take a busy machine too long to encode.
+  await assert.rejects(client.put("large", "x".repeat(16e6)), { code: "TOO_LARGE" });
   assert.equal(await client.get("large"), undefined);
 });
