@@ -354,18 +354,18 @@ def test_all_that_needs_somebody_is_counted(member, browser):
     """The page reports if there are too many things to check."""
     page = browser.open(member.url)
     expect(page.locator("#headline")).to_contain_text("All is well.")
-
-    def cut(route):
-        answer = route.fetch()
-        route.fulfill(response=answer, json={**answer.json(), "next": "name=more"})
-
-    page.route("**/v1/queues?*", cut)
+    # The list of queues never ends. A read asks for a hundred pages, too many for a route.
+    page.evaluate("""() => {
+        window.realFetch = fetch;
+        const endless = () => Response.json({ queues: [], next: "name=more" });
+        window.fetch = async (url, ...more) => `${url}`.includes("v1/queues?") ? endless() : realFetch(url, ...more);
+    }""")
     expect(page.locator("#headline")).to_contain_text("No problems found, but not everything was checked.")
     expect(page.locator("#headline")).to_contain_text("There are too many queues to check all of them.")
     for at in range(12):
         traffic.unknown(member, f"order-{at}")
     expect(page.locator("#headline")).to_contain_text("At least 12 things need attention.")
-    page.unroute_all(behavior="ignoreErrors")
+    page.evaluate("() => { window.fetch = realFetch; }")
     expect(page.locator("#headline h1")).to_have_text("12 things need attention.")
 
 
