@@ -18,7 +18,7 @@ use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::task::Context;
+use std::task::{Context, Poll};
 use std::time::Duration;
 
 use tokio::net::{TcpListener, TcpStream};
@@ -283,5 +283,10 @@ impl Bell {
             let _ = self.notified.as_mut().poll(cx);
         }
         stop.begun.load(Ordering::SeqCst)
+    }
+
+    /// Waits until the stop has begun, in the task that also calls [`Self::has_rung`].
+    pub(crate) async fn wait(&mut self, stop: &Stop) {
+        std::future::poll_fn(|cx| if self.has_rung(stop, cx) { Poll::Ready(()) } else { Poll::Pending }).await;
     }
 }

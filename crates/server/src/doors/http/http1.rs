@@ -69,13 +69,9 @@ pub(super) async fn serve(app: Arc<App>, mut socket: Socket, peer: Peer, usage: 
         // Closing a socket with unread data resets the connection. A client that is still sending
         // would get that error instead of the refusal (RFC 9112, section 9.6).
         let socket = connection.into_parts().io.into_inner();
-        let stopped = std::future::poll_fn(|cx| match bell.has_rung(&app.stop, cx) {
-            true => Poll::Ready(()),
-            false => Poll::Pending,
-        });
         tokio::select! {
             () = socket.discard_input(LINGER) => {}
-            () = stopped => {}
+            () = bell.wait(&app.stop) => {}
         }
     }
 }

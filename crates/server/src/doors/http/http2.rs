@@ -393,9 +393,7 @@ async fn http(app: Arc<App>, peer: Peer, request: Request<RecvStream>, mut respo
         biased;
         sent = send_body(&mut outlet, body) => sent,
         // An endless answer must not hold up the stop.
-        () = std::future::poll_fn(|cx| if bell.has_rung(&app.stop, cx) { Poll::Ready(()) } else { Poll::Pending }) => {
-            Err(Unsent::Gone)
-        }
+        () = bell.wait(&app.stop) => Err(Unsent::Gone),
     };
     if let Err(why) = sent {
         send.send_reset(app.give_up(&why));
