@@ -56,17 +56,15 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
     // Reading the metrics counts as traffic.
     let bytes = received() - before;
     assert!(bytes < 2_000.0, "{bytes} bytes");
-    // The member also makes commits of its own as time passes. They can only add to the count, so
-    // the lowest one is that of a request.
+    // The member also makes commits of its own as time passes, so this waits for a series.
     let syncs = || metric(gate.records(), "etcd_disk_wal_fsync_duration_seconds_count");
-    let (mut requests, mut fewest) = (41.., f64::MAX);
-    wait_for("a request with only two syncs", || {
+    let needs_two = |n| {
         let before = syncs();
-        post(requests.next().unwrap());
-        fewest = fewest.min(syncs() - before);
-        fewest <= 2.0
-    });
-    assert_eq!(fewest, 2.0);
+        post(n);
+        syncs() - before == 2.0
+    };
+    let mut requests = 41..;
+    wait_for("six requests in a row with two syncs each", || requests.by_ref().take(6).all(needs_two));
 }
 
 #[test]
