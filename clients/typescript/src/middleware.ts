@@ -276,8 +276,10 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
   let outcome: unknown;
   let [isHeld, hasLeft, isEnded] = [true, false, false];
   let patience: NodeJS.Timeout | undefined;
-  /** The declared length of the body, and the write that reached it. */
-  let [length, last]: [number, unknown[] | undefined] = [NaN, undefined];
+  /** The declared length of the body. */
+  let length = NaN;
+  /** Set when the response is complete: by `end`, or by the write that reaches its length. */
+  let stored: Promise<boolean> | undefined;
 
   const connect = (to: Socket | null) => Object.assign(response, { socket: to });
   /** Sends what was held back. From now on, everything is sent at once. */
@@ -301,7 +303,7 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
     response.detachSocket = () => {};
   };
   const keep = (chunk: unknown, encoding: unknown) => {
-    if (typeof chunk !== "string" && !(chunk instanceof Uint8Array)) return;
+    if (stored || (typeof chunk !== "string" && !(chunk instanceof Uint8Array))) return;
     const part = Buffer.from(chunk as string, typeof encoding === "string" ? (encoding as BufferEncoding) : "utf8");
     hash.update(part);
     size += part.length;
@@ -323,12 +325,20 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
   } as typeof writeHead;
 
   response.write = function (...given: unknown[]) {
-    // Some responses call `write` in their `end`.
-    if (!isEnded) keep(given[0], given[1]);
+    keep(given[0], given[1]);
     if (!hasLeft && !response.headersSent) response.writeHead(response.statusCode);
     // These bytes complete the response for the caller, whose retry must find it stored.
+    // Some responses call `write` in their `end`.
     const isLast = !isEnded && size === length;
-    if (isLast) last ??= given.filter((it) => typeof it !== "function");
+    if (isLast && !stored) {
+      stored = finish();
+      void stored.then((isOurs) => {
+        if (hasLeft) return;
+        if (!isOurs) return void socket.destroy();
+        write.apply(response, given.filter((it) => typeof it !== "function") as Parameters<typeof write>);
+        release();
+      });
+    }
     if (hasLeft || isLast) {
       const written = given.find((it) => typeof it === "function") as (() => void) | undefined;
       if (written) process.nextTick(written);
@@ -353,11 +363,11 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
       if (mayCount) response.setHeader("content-length", size);
       response.writeHead(status);
     }
-    void finish().then((isOurs) => {
+    stored ??= finish();
+    void stored.then((isOurs) => {
       socket.removeListener("close", leave);
       if (hasLeft) return void response.emit("finish");
       if (!isOurs) return void socket.destroy();
-      if (last) write.apply(response, last as Parameters<typeof write>);
       end.apply(response, given as unknown as Parameters<typeof end>);
       release();
     });

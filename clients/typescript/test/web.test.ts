@@ -54,14 +54,13 @@ app.post("/file", keys, (_, response) => {
   count("file");
   response.sendFile(file);
 });
-let [isPartReceived, isSlowEnded] = [false, false];
+let [isPartReceived, isSlowRetried] = [false, false];
 app.post("/slow", keys, async (_, response) => {
-  response.set("content-length", "4").write("ab");
+  // On the same connection, the retry would wait for the end of this route.
+  response.set({ "content-length": "4", connection: "close" }).write("ab");
   await until("the first part", () => isPartReceived);
   response.write("cd");
-  // Time for these bytes to arrive, if they were sent.
-  await client.get("nothing");
-  isSlowEnded = true;
+  await until("the retry", () => isSlowRetried);
   response.end();
 });
 /** Aborts a request after it has reached its route. */
@@ -201,8 +200,9 @@ describe("express", { concurrency: true }, () => {
   test("a slow response with a length is only complete when it is stored", async () => {
     const first = await fetch(`${shop}/slow`, { method: "POST", headers: { user: "ann", "idempotency-key": "slow" } });
     isPartReceived = true;
-    assert.deepEqual([await first.text(), isSlowEnded], ["abcd", true]);
+    assert.equal(await first.text(), "abcd");
     const again = await send(`${shop}/slow`, { key: "slow" });
+    isSlowRetried = true;
     assert.deepEqual([again.body, again.isReplayed], ["abcd", true]);
   });
 
