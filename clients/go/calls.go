@@ -494,8 +494,13 @@ func (c *Client) settling(ctx context.Context) (context.Context, context.CancelF
 // parting is like settling, but soon after ctx has ended it ends, too. It is for things that also
 // end with their TTL, so a program that is stopping need not wait for a server.
 func (c *Client) parting(ctx context.Context) (context.Context, context.CancelFunc) {
+	return c.partingAfter(ctx, c.partingTime)
+}
+
+// partingAfter is like parting, and ends this long after ctx.
+func (c *Client) partingAfter(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
 	parting, cancel := c.settling(ctx)
-	forget := context.AfterFunc(ctx, func() { time.AfterFunc(c.partingTime, cancel) })
+	forget := context.AfterFunc(ctx, func() { time.AfterFunc(limit, cancel) })
 	return parting, func() {
 		forget()
 		cancel()

@@ -164,6 +164,12 @@ func neverPasses(err error) bool {
 	return false
 }
 
+// parting limits the calls of a worker that is stopping. A job that it cannot return stays leased
+// for its visibility, so a longer timeout of the client extends the limit.
+func (w *Worker) parting(ctx context.Context) (context.Context, context.CancelFunc) {
+	return w.client.partingAfter(ctx, max(w.client.partingTime, w.client.timeout/10))
+}
+
 // receive waits for a job. When ctx ends, it ends the wait, but still returns a job that was being
 // delivered: no other worker would get it before its visibility ends.
 func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
@@ -183,7 +189,7 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 		return got.jobs, got.err
 	case <-ctx.Done():
 	}
-	settling, done := w.client.parting(ctx)
+	settling, done := w.parting(ctx)
 	defer done()
 	for settling.Err() == nil {
 		w.client.Change(settling, "queues:leave", Fields{"receiver": receiver}, nil)
@@ -286,7 +292,7 @@ func (w *Worker) settle(ctx context.Context, job *Job, err error) {
 		}
 	}
 	err = untilAnswered(ctx, func() error {
-		parting, cancel := w.client.parting(ctx)
+		parting, cancel := w.parting(ctx)
 		defer cancel()
 		return w.client.Change(parting, call, body, nil)
 	})

@@ -75,7 +75,8 @@ class Work:
         self.a = a
         self.bodies: List[str] = []
         visibility = a["visibility_ms"] / 1000
-        self.worker = client.worker(a["queue"], self.handle, visibility=visibility)
+        own = tenure.Client(timeout=a["timeout_ms"] / 1000) if "timeout_ms" in a else client
+        self.worker = own.worker(a["queue"], self.handle, visibility=visibility)
         self.thread = threading.Thread(target=self.worker.run, daemon=True)
         self.thread.start()
 

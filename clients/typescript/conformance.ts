@@ -57,9 +57,10 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   idempotent: ({ key, caller, body, status, work_ms }) => pay({ key, caller, body, status, work_ms }),
 
   enqueue: async ({ queue, body }) => ({ id: await client.enqueue(queue, body) }),
-  work: async ({ queue, work_ms, visibility_ms, fail }) => {
+  work: async ({ queue, work_ms, visibility_ms, fail, timeout_ms }) => {
     const [bodies, stop]: [string[], AbortController] = [[], new AbortController()];
-    const done = client.worker(queue, { visibility: ms(visibility_ms), signal: stop.signal }, async (job) => {
+    const options = { visibility: ms(visibility_ms), signal: stop.signal };
+    const done = within(timeout_ms).worker(queue, options, async (job) => {
       await sleep(work_ms);
       if (fail) throw new Error("the scenario wants this");
       bodies.push(job.text);

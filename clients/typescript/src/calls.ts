@@ -145,6 +145,14 @@ export class Calls {
     }
   }
 
+  /**
+   * How long a stopping worker waits for a server. A job that is delivered after that stays leased
+   * for its visibility, so a longer timeout extends it.
+   */
+  get workerStopMs(): number {
+    return Math.max(STOP_MS, this.timeoutMs / 10);
+  }
+
   /** Releases something. This takes only a moment if the process is stopping. */
   giveBack<T>(path: string, body: Body, isStopped = false): Promise<T> {
     return this.change(path, body, isStopped || isStopping() ? { timeoutMs: STOP_MS } : {});
@@ -168,7 +176,8 @@ export class Calls {
   ): Promise<void> {
     const until = notAfterNow() + RETRY_MAX_MS;
     for (;;) {
-      if (stop?.aborted || isStopping()) return this.repeat(path, body, { timeoutMs: 2 * STOP_MS });
+      if (stop?.aborted) return this.repeat(path, body, { timeoutMs: Math.max(2 * STOP_MS, this.workerStopMs) });
+      if (isStopping()) return this.repeat(path, body, { timeoutMs: 2 * STOP_MS });
       try {
         return await this.repeat(path, body, { signal: stop });
       } catch (error) {

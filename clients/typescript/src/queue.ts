@@ -314,7 +314,8 @@ class Worker {
       : ["/v1/queues:receive", receive];
     const broken = new AbortController();
     const forget = onAbort(this.stopping.signal, () => {
-      const left = this.#calls.giveBack("/v1/queues:leave", { receiver: receive["receiver"] }, true);
+      const limit = { timeoutMs: this.#calls.workerStopMs };
+      const left = this.#calls.change("/v1/queues:leave", { receiver: receive["receiver"] }, limit);
       // If no server can be reached, the wait ends with its connection.
       left.catch((error: unknown) => broken.abort(error));
     });

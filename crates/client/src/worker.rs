@@ -28,7 +28,8 @@ use crate::requests::{jitter, random_name};
 /// second.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
-/// How long a stopping worker tries to cancel its wait for jobs.
+/// How long a stopping worker tries to cancel its wait for jobs, or a tenth of the client's timeout
+/// if that is longer. A job that is delivered after it gives up stays leased for its visibility.
 const LEAVE_TIMEOUT: Duration = Duration::from_millis(800);
 /// How long running jobs may continue after the worker was stopped.
 const GRACE: Duration = Duration::from_secs(30);
@@ -260,7 +261,8 @@ impl Work {
             () = async { drop(stopped.wait_for(Option::is_some).await) } => {}
         }
         let why = || Error::Unavailable { why: "no member has cancelled the wait for jobs".to_owned() };
-        match timeout(LEAVE_TIMEOUT, leave(&self.queue.client, receiver)).await.unwrap_or_else(|_| Err(why())) {
+        let limit = LEAVE_TIMEOUT.max(self.queue.client.timeout() / 10);
+        match timeout(limit, leave(&self.queue.client, receiver)).await.unwrap_or_else(|_| Err(why())) {
             Ok(_) => call.await,
             // The service did not cancel the wait, so continue to wait while there is time.
             Err(error @ Error::Refused(_)) => tokio::select! {

@@ -241,6 +241,12 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)))
 		return answer{"id": id}, err
 	case "work":
+		if a.Timeout > 0 {
+			var err error
+			if c, err = tenure.New(tenure.Options{Timeout: a.Timeout.duration()}); err != nil {
+				return nil, err
+			}
+		}
 		w := &working{stopped: make(chan error, 1)}
 		var running context.Context
 		running, w.stop = context.WithCancel(context.Background())

@@ -31,7 +31,8 @@ RECEIVE_WAIT = 10.0
 PAUSE_MAX = 1.0
 AGAIN = 0.3
 GRACE = 30.0
-# How long a worker that is stopped waits for its open receive calls.
+# How long a worker that is stopped waits for its open receive calls, or a tenth of the client's
+# timeout if that is longer. A job that is delivered later stays leased for its visibility.
 STOP_PATIENCE = 0.5
 # How long handlers in threads may still report after the grace.
 REPORT_PATIENCE = 0.5
@@ -273,7 +274,7 @@ class WorkerBase(HasCore):
     def _has_time(self, grace: float) -> bool:
         """Whether `run` still waits for its loops. Only handlers get the grace. Everything else
         ends soon after `stop`."""
-        patience = grace if self._running else STOP_PATIENCE
+        patience = grace if self._running else max(STOP_PATIENCE, self._core.timeout / 10)
         return not self._stopping or now() < self._quiet_since + patience
 
     def _report_later(self) -> None:
