@@ -329,26 +329,23 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
     if (!hasLeft && !response.headersSent) response.writeHead(response.statusCode);
     // These bytes complete the response for the caller, whose retry must find it stored.
     // Some responses call `write` in their `end`.
-    const isLast = !isEnded && size === length;
-    if (isLast && !stored) {
-      stored = finish();
+    if (!isEnded && size >= length) {
+      stored ??= finish();
       void stored.then((isOurs) => {
-        if (hasLeft) return;
-        if (!isOurs) return void socket.destroy();
-        write.apply(response, given.filter((it) => typeof it !== "function") as Parameters<typeof write>);
+        if (!isOurs) socket.destroy();
+        if (hasLeft || !isOurs) return void discard(given);
+        write.apply(response, given as Parameters<typeof write>);
         release();
       });
-    }
-    if (hasLeft || isLast) {
-      const written = given.find((it) => typeof it === "function") as (() => void) | undefined;
-      if (written) process.nextTick(written);
       return true;
     }
+    if (hasLeft) return discard(given);
     const isTaken = write.apply(response, given as Parameters<typeof write>);
     patience ??= setTimeout(release, HELD_MS).unref();
     if (size > BODY_BYTES_MAX) release();
-    // While it is held back, nothing drains the buffer, so the route must not wait for that.
-    return isHeld || isTaken;
+    // The route must not wait for a `drain` that never comes: nothing drains the buffer while it is
+    // held back, and `release` may have drained it already.
+    return isHeld || isTaken || !response.writableNeedDrain;
   } as typeof write;
 
   response.end = function (...given: unknown[]) {
@@ -395,6 +392,13 @@ function record(response: ServerResponse, socket: Socket, attempt: Attempt): voi
       });
     });
   };
+}
+
+/** Accepts the arguments of a `write` that no caller will get. */
+function discard(given: unknown[]): true {
+  const written = given.find((it) => typeof it === "function") as (() => void) | undefined;
+  if (written) process.nextTick(written);
+  return true;
 }
 
 /** Returns whether the caller may get the response: another attempt may have a different one. */

@@ -15,7 +15,7 @@ import fastify from "fastify";
 
 import { Client, InvalidError, type Middleware } from "tenure-client";
 
-import { nowhere, serve, until, Way } from "./server.js";
+import { nowhere, serve, soon, until, Way } from "./server.js";
 
 const { client, address } = await serve();
 const folder = mkdtempSync(join(tmpdir(), "tenure-web-"));
@@ -53,6 +53,16 @@ app.post("/stream", keys, (_, response) => {
 app.post("/file", keys, (_, response) => {
   count("file");
   response.sendFile(file);
+});
+app.post("/long-stream", keys, (_, response) => {
+  Readable.from(Array.from({ length: 16 }, () => Buffer.alloc(64 << 10, "x"))).pipe(response);
+});
+app.post("/reused-buffer", keys, (_, response) => {
+  const buffer = Buffer.from("the first content");
+  response.set("content-length", String(buffer.length)).write(buffer, () => {
+    buffer.fill("x");
+    response.end();
+  });
 });
 let [isPartReceived, isSlowRetried] = [false, false];
 app.post("/slow", keys, async (_, response) => {
@@ -194,6 +204,18 @@ describe("express", { concurrency: true }, () => {
       const again = await send(`${shop}/${route}`, { key: "bytes" });
       assert.deepEqual([first.status, again.isReplayed, ran[route]], [200, true, 1], route);
       assert(first.body === again.body && first.body.length > 10, route);
+    }
+  });
+
+  test("a stream that is too long to store arrives completely", async () => {
+    const { body } = await soon("the whole stream", send(`${shop}/long-stream`, { key: "long" }));
+    assert.equal(body.length, 1 << 20);
+  });
+
+  test("a route may reuse a buffer after its last write", async () => {
+    for (const isReplayed of [false, true]) {
+      const response = await send(`${shop}/reused-buffer`, { key: "reused" });
+      assert.deepEqual([response.body, response.isReplayed], ["the first content", isReplayed]);
     }
   });
 
