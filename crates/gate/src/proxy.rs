@@ -44,7 +44,7 @@ use crate::keyed::{HIDDEN_KEYS, TENURE_KEY};
 use crate::metrics::{Metrics, Outcome};
 use crate::records::Known;
 use crate::spool::{BoxError, MEMORY_BYTES_MAX, Relay, Room};
-use crate::upstream::{FromApp, Progress, Reuse, ToApp, Upstream, is_grpc, while_it_moves};
+use crate::upstream::{FromApp, Progress, Reuse, ToApp, Upstream, drain, is_grpc, while_it_moves};
 
 /// How long a client may take for the head of a request, and how long its connection may be idle.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(75);
@@ -177,6 +177,7 @@ impl Gate {
         let is_call = is_grpc(&parts.headers);
         if let Err(why) = tidy(&mut parts, upgrade.as_ref().map(|(protocol, _)| protocol), &self.routes) {
             self.metrics.count(Outcome::Refused);
+            drain(body);
             return bad_request(why);
         }
         forwarded(&mut parts.headers, peer, self.routes.trusts(peer));
@@ -266,8 +267,9 @@ impl Gate {
     /// Refuses a request whose body has not been read. If the answer comes before the end of a
     /// short body, some HTTP/2 clients, such as curl, only report a broken stream.
     async fn refuse_unread(&self, body: Option<Incoming>, refusal: Refusal) -> Response<Out> {
-        if let Some(body) = body {
-            let _ = timeout(UNREAD_WAIT, Limited::new(body, SMALL as usize).collect()).await;
+        if let Some(mut body) = body {
+            let _ = timeout(UNREAD_WAIT, Limited::new(&mut body, SMALL as usize).collect()).await;
+            drain(body);
         }
         self.refuse(refusal)
     }

@@ -62,14 +62,29 @@ fn an_early_refusal_reaches_a_client_that_is_still_sending() {
     // If the connection is closed at once, the answer is lost only sometimes, so this is repeated.
     for path in ["/patient", "/a", "/b", "/c", "/d", "/e"] {
         let mut client = Line::to(&gate.address);
-        let size = 100 << 20;
-        client.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\nContent-Length: {size}\r\n\r\n")).unwrap();
-        // Many clients read nothing until they have sent everything.
-        let part = vec![b'x'; 1 << 20];
-        let _ = (0..100).try_for_each(|_| client.send(&part));
+        let _ = upload(&mut client, path, "");
         let refused = client.answer("POST").expect("no reset").expect("an answer");
         assert_eq!(refused.summary(), "401 log in!", "{path}");
     }
+}
+
+#[test]
+fn a_refusal_of_the_gate_reaches_a_client_that_is_still_sending() {
+    let app = App::charging();
+    let gate = Gate::before(&app);
+    for header in ["Idempotency-Key: null\r\n", "Host: b\r\n"] {
+        let mut client = Line::to(&gate.address);
+        upload(&mut client, "/upload", header).expect(header);
+        assert_eq!(client.answer("POST").unwrap().unwrap().status(), 400, "{header}");
+    }
+}
+
+/// Sends a request of 100 MB. Many clients read nothing until they have sent everything.
+fn upload(client: &mut Line, path: &str, headers: &str) -> std::io::Result<()> {
+    let part = vec![b'x'; 1 << 20];
+    let size = 100 * part.len();
+    client.send(format!("POST {path} HTTP/1.1\r\nHost: a\r\n{headers}Content-Length: {size}\r\n\r\n"))?;
+    (0..100).try_for_each(|_| client.send(&part))
 }
 
 /// TLS ends in front of the gate. Frameworks compare these headers with the origin of a form.
