@@ -78,6 +78,8 @@ export class JobError extends Error {
 /** The wait of one receive. Proxies allow longer calls. */
 const RECEIVE_MS = 15_000;
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 5000];
+/** The pause between the tries of a stopping worker to end its wait for jobs. */
+const LEAVE_AGAIN_MS = 300;
 /** How long a stopping worker waits for a handler after it aborted its signal. */
 const STOP_MS = 5000;
 /** Servers do not accept a longer reason of a failure. */
@@ -313,12 +315,17 @@ class Worker {
       ? ["/v1/queues:ack", { receipts: [finished.receipt], receive }]
       : ["/v1/queues:receive", receive];
     const broken = new AbortController();
-    const forget = onAbort(this.stopping.signal, () => {
+    let isOpen = true;
+    const leave = async () => {
       const limit = { timeoutMs: this.#calls.workerStopMs };
-      const left = this.#calls.change("/v1/queues:leave", { receiver: receive["receiver"] }, limit);
-      // If no server can be reached, the wait ends with its connection.
-      left.catch((error: unknown) => broken.abort(error));
-    });
+      // This uses another connection, so it can arrive before the wait has begun.
+      while (isOpen) {
+        await this.#calls.change("/v1/queues:leave", { receiver: receive["receiver"] }, limit);
+        await idle(LEAVE_AGAIN_MS);
+      }
+    };
+    // If no server can be reached, the wait ends with its connection.
+    const forget = onAbort(this.stopping.signal, () => void leave().catch((error: unknown) => broken.abort(error)));
     const sent = notAfterNow();
     try {
       type Received = { jobs: WireJob[]; waited_ms: string };
@@ -326,6 +333,7 @@ class Worker {
       const reply = await this.#calls.once<Received>("waits", path, body, patience, broken.signal);
       return reply.jobs.map((job) => new Job(this.#calls, job, sent + Number(reply.waited_ms)));
     } finally {
+      isOpen = false;
       forget();
     }
   }

@@ -83,6 +83,18 @@ describe("workers", { concurrency: true }, () => {
     assert.equal((await jobOf(id)).state, "done");
   });
 
+  test("a worker that stops before its receive has arrived tries again to end the wait", async () => {
+    const way = await Way.to(address);
+    way.drops = (request) => request.includes("queues:receive");
+    const stop = new AbortController();
+    const working = new Client({ endpoints: way.address }).worker("overtaken", { signal: stop.signal }, () => {});
+    await until("the receive", () => way.count("queues:receive") > 0);
+    stop.abort();
+    await until("a second try", () => way.count("queues:leave") > 1);
+    way.cut();
+    await soon("it ends", working);
+  });
+
   test("a worker that stops lets the job that runs end, and it never runs again", async () => {
     const id = await client.enqueue("ending", "");
     const stop = new AbortController();
