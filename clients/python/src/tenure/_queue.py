@@ -165,7 +165,7 @@ class WorkerBase(HasCore):
         """The outcomes that no server has received yet."""
         self._stopping = False
         self._quiet_since = 0.0
-        """When the worker was stopped, or when its last handler ended after that."""
+        """When the worker was stopped, or when it last had something new to report."""
 
     def stop(self) -> None:
         """Takes no new jobs. `run` returns when the running jobs have ended. Any thread may call
@@ -228,7 +228,8 @@ class WorkerBase(HasCore):
         # Returns the job to the queue without counting the attempt.
         put_back = ("/v1/queues:release", {**receipt, "stopping": True})
         if self._stopping:
-            self._core.deliver_later(*put_back)
+            self._quiet_since = now()
+            yield from self._report(job, *put_back)
             return
         try:
             self._running.add(job)
