@@ -67,12 +67,13 @@ const endsWith = ({ session }) => session !== "0" && link("session", session, `s
 
 const children = (path, text) => h("a", { href: to({ place: "data", part: "nodes" }, { path }) }, text);
 
-function keyActions(records) {
+function keyActions(records, selection) {
   const these = several(records.length, "key");
   const named = ({ key, key_bytes }) => ({ key, key_bytes });
   return [
-    exporter(these, records, "kv:get", named, "its value"),
+    exporter(these, records, "kv:get", named, "its value", selection),
     bulk(`Delete ${these}`, records, {
+      ...selection,
       title: `Delete ${these}?`,
       go: "Delete",
       harmful: true,

@@ -32,6 +32,7 @@ export function filter(where, label, field = "prefix", page = "after") {
     label,
     h("input", {
       "data-keep": true,
+      "data-field": field,
       value: where[field] ?? "",
       onchange: set,
       autocomplete: "off",
@@ -118,6 +119,32 @@ const AGES = {
 const WAITERS = { "": "any", "-1": "none", "+1": "1 or more", "+10": "10 or more" };
 const isWithin = (limit, value) => !limit || (limit < 0 ? value < -limit : value >= limit);
 
+/** The button that was clicked before its list showed the rows of a filter that was just typed. */
+let earlyClick = null;
+
+/**
+ * Whether the rows that were drawn for `where` belong to the text in the filters beside `button`.
+ * If not, it applies that text, and the button is clicked again when list `id` has the new rows.
+ */
+function isFiltered(where, id, button) {
+  const boxes = [...button.closest("#list, #open").querySelectorAll("input[data-field]")];
+  // A text box drops line breaks.
+  const typed = boxes.find(box => box.value !== (where[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
+  if (!typed) return true;
+  // On a touch screen, the box may keep the focus, and then does not report the change.
+  typed.onchange({ target: typed });
+  earlyClick = { id, button, hash: location.hash };
+  return false;
+}
+
+function repeatEarlyClick(id) {
+  if (earlyClick?.id !== id) return;
+  const { button, hash } = earlyClick;
+  earlyClick = null;
+  // By then the button has its new action, or is gone because nothing matches.
+  queueMicrotask(() => button.isConnected && hash === location.hash && button.click());
+}
+
 /**
  * A table that can be sorted and filtered. It takes the options of `table`, with `rows` and `more`
  * from `all`. The user's choices are in the address, as `<id>.sort` and so on.
@@ -127,11 +154,11 @@ const isWithin = (limit, value) => !limit || (limit < 0 ? value < -limit : value
  * - `states` returns the pairs of tone and word for a row. They add a column and a filter.
  * - `age` (in milliseconds) and `waiters` add filters, and are given like a fourth item.
  * - `order` is the first sort order. By default, the states that need attention come first.
- * - `matches` is a further filter.
- * - `actions` draws buttons for the rows that match.
+ * - `matches` is a further filter, and `filtered` describes the filter of the caller, if it has one.
+ * - `actions` draws buttons. It gets the rows that match, and the options that `bulk` needs.
  * - `page` is the field of the address that continues after a list that was cut.
  */
-export function sorted(where, { rows, more, states, age, waiters, matches, actions, page, ...options }) {
+export function sorted(where, { rows, more, states, age, waiters, matches, filtered, actions, page, ...options }) {
   const { id, columns, empty } = options;
   const chosen = name => where[`${id}.${name}`] ?? "";
   const choose = (name, value) => to(where, { [`${id}.${name}`]: value });
@@ -174,6 +201,16 @@ export function sorted(where, { rows, more, states, age, waiters, matches, actio
   const end = Math.min(from + SHOWN, found.length);
   const onclick = () => document.getElementById(id).scrollIntoView();
   const turn = (text, at) => h("a", { key: text, href: choose("from", at), onclick }, text);
+  const ofAge = age && chosen("age") && `age: ${AGES[chosen("age")] ?? "other"}`;
+  const filters = [filtered, word && `state: ${word}`, ofAge].filter(Boolean);
+  const selection = {
+    filter: [
+      filters.length ? `Filter: ${filters.join("; ")}.` : "No filter is set.",
+      found.length > SHOWN ? " This includes the rows on all pages of the list." : "",
+    ].join(""),
+    isReady: button => isFiltered(where, id, button),
+  };
+  repeatEarlyClick(id);
   return [
     rows.length
       ? h(
@@ -192,7 +229,7 @@ export function sorted(where, { rows, more, states, age, waiters, matches, actio
             ),
           age && choice(where, "Age", `${id}.age`, AGES),
           waiters && choice(where, "Waiting", `${id}.waiters`, WAITERS),
-          found.length && actions ? h("div", { key: "actions", class: "buttons" }, actions(ordered)) : null,
+          found.length && actions ? h("div", { key: "actions", class: "buttons" }, actions(ordered, selection)) : null,
         )
       : null,
     more || where[page]
@@ -230,7 +267,8 @@ export function listed(kind, where, { prefix = where.prefix, page = "after", ...
   // Permissions for idempotency records are by scope, and the filter is by key.
   const rest = hidden(kind, kind === "idempotency" ? "" : prefix);
   const none = prefix ? ["No name begins with ", h("code", {}, spelled(prefix)), "."] : options.empty;
-  return [sorted(where, { ...options, page, empty: rest ?? none }), options.rows.length ? rest : null];
+  const filtered = prefix && `names that begin with “${prefix}”`;
+  return [sorted(where, { ...options, page, filtered, empty: rest ?? none }), options.rows.length ? rest : null];
 }
 
 /** Without a leader, the time is not known: 0. A session of Consul's clients may have no TTL. */

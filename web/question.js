@@ -72,6 +72,7 @@ export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label()
 /**
  * Opens a dialog that makes a change when the user confirms it.
  *
+ * - `filter` says how the affected rows were selected.
  * - `fields` are inputs: `{ name: { label, value, type, hint } }`.
  * - `call` and `message` are sent. `message` depends on the fields.
  * - `shell` is the command that does the same, or a function of the fields. The default is
@@ -85,6 +86,7 @@ export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label()
  */
 export function ask({
   title,
+  filter,
   says,
   fields = {},
   go,
@@ -184,6 +186,7 @@ export function ask({
       { onsubmit: submit, oninput: redraw },
       h("p", { class: "quiet" }, fullLabel()),
       h("h2", { id: "question" }, spelled(title)),
+      filter ? h("p", {}, h("strong", {}, spelled(filter))) : null,
       says ? h("p", {}, says) : null,
       Object.values(inputs).map(({ row }) => row),
       answer,
@@ -261,8 +264,9 @@ function lacking(call) {
 /**
  * A button that opens a dialog. Its key depends on the action, so a redraw cannot put another
  * action under a click that has begun. Without the permission, it explains which one is missing.
+ * If `isReady` returns false for the button, the click is ignored.
  */
-export function button(text, question) {
+export function button(text, { isReady = () => true, ...question }) {
   const right = lacking(question.call);
   return h(
     "button",
@@ -272,7 +276,7 @@ export function button(text, question) {
       class: question.harmful ? "harmful" : null,
       "aria-disabled": right ? "true" : null,
       title: right ? `Your roles do not let you ${right}` : null,
-      onclick: () => (right ? explain(text, right) : ask(question)),
+      onclick: ({ currentTarget }) => (right ? explain(text, right) : isReady(currentTarget) && ask(question)),
     },
     text,
   );
@@ -290,6 +294,7 @@ const CALLS_MAX = 100;
  *   the reply has a `count`.
  * - `past` is the word for a row that is done, and `skipped` says why the member left rows alone.
  * - `done` receives all replies.
+ * - `filter` and `isReady` come from the list: see `sorted`.
  */
 export function bulk(text, rows, { call, message, byIds, past, skipped, still, done, ...question }) {
   const size = byIds ? IDS_MAX : CALLS_MAX;
@@ -357,8 +362,9 @@ export function bulk(text, rows, { call, message, byIds, past, skipped, still, d
 }
 
 /** A button that reads these rows in full, and saves them as a file with one line of JSON each. */
-export const exporter = (these, rows, call, message, says) =>
+export const exporter = (these, rows, call, message, says, selection) =>
   bulk(`Export ${these}`, rows, {
+    ...selection,
     title: `Export ${these}?`,
     go: "Export",
     says: `The file has one line of JSON for each, including ${says}.`,

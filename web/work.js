@@ -178,12 +178,13 @@ export async function listRecords(prefix, known) {
   return { rows: found.flatMap(one => one.rows), more: first.more };
 }
 
-function recordActions(records) {
+function recordActions(records, selection) {
   const these = several(records.length, "record");
   const id = ({ scope, key }) => ({ scope, key });
   return [
-    exporter(these, records, "idempotency:get", id, "its result"),
+    exporter(these, records, "idempotency:get", id, "its result", selection),
     bulk(`Forget ${these}`, records, {
+      ...selection,
       title: `Forget ${these}?`,
       go: "Forget",
       harmful: true,
@@ -368,8 +369,9 @@ const queue = {
         more: more || (rows.length === READY_MAX && shown === "ready" && queue.ready > READY_MAX),
         page: shown !== "ready" && "jobs",
         matches: job => !where.reason || errors(job).some(text => text.includes(where.reason)),
+        filtered: where.reason && `reasons that contain “${where.reason}”`,
         age: "age_ms",
-        actions: jobs => jobActions(jobs, queue, shown),
+        actions: (jobs, selection) => jobActions(jobs, selection, queue, shown),
         key: job => job.id,
         columns: [
           ["Job", job => link("job", job.id)],
@@ -385,7 +387,7 @@ const queue = {
   },
 };
 
-function jobActions(jobs, queue, shown) {
+function jobActions(jobs, selection, queue, shown) {
   const { name } = queue;
   const isAll = jobs.length > 1 && jobs.length === Number(queue[shown]);
   const these = `${isAll ? "all " : ""}${several(jobs.length, "job")}`;
@@ -396,11 +398,12 @@ function jobActions(jobs, queue, shown) {
       {
         title: `${go} ${several(jobs.length, `${shown === "leased" ? "running" : shown} job`)} of ${name}?`,
         go,
+        ...selection,
         ...question,
       },
     );
   return [
-    exporter(these, jobs, "jobs:get", ({ id }) => ({ id }), "its payload"),
+    exporter(these, jobs, "jobs:get", ({ id }) => ({ id }), "its payload", selection),
     shown === "dead" &&
       act("Retry", {
         says: "Each job starts again with its first attempt.",

@@ -170,6 +170,45 @@ def test_exactly_the_counted_keys_are_exported_and_deleted(shop, reader):
     assert keys(shop, "old") == ["old/007", "old/new", "older"]
 
 
+@pytest.mark.parametrize("leaves_box", [True, False], ids=["mouse", "touch"])
+def test_a_click_after_typing_a_filter_only_deletes_what_matches(shop, reader, leaves_box):
+    put_keys(shop, "typed/tmp/", 2)
+    put_keys(shop, "typed/shop/", 30)
+    page = reader.at(shop.url, "data?prefix=typed/")
+    delete = page.locator(".tools button", has_text="Delete 32 keys")
+    expect(delete).to_be_visible()
+    page.get_by_label("Names that begin with").fill("typed/tmp/")
+    delete.click() if leaves_box else delete.dispatch_event("click")
+    dialog = page.get_by_role("dialog")
+    expect(dialog.get_by_role("heading")).to_have_text("Delete 2 keys?")
+    expect(dialog).to_contain_text("Filter: names that begin with “typed/tmp/”.")
+    page.get_by_label("Type 2 to confirm").fill("2")
+    submit(page)
+    closed(page)
+    assert (keys(shop, "typed/tmp/"), len(keys(shop, "typed/"))) == ([], 30)
+
+
+def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
+    for key in ("test-1", "order-1", "order-2"):
+        member.call("idempotency:once", key=key)
+    page = browser.open(member.url, "work")
+    forget = page.locator(".tools button", has_text="Forget 3 records")
+    forget.click()
+    dialog = page.get_by_role("dialog")
+    expect(dialog).to_contain_text("No filter is set.")
+    dialog.get_by_role("button", name="Close").click()
+    held = []
+    page.route(re.compile(r"/v1/idempotency\?"), lambda route: held.append(route))
+    page.get_by_label("Keys that begin with").fill("test-")
+    page.keyboard.press("Enter")
+    forget.click()
+    expect(dialog).to_have_count(0)
+    # Removing the route continues the requests that it holds.
+    page.unroute_all(behavior="ignoreErrors")
+    expect(dialog.get_by_role("heading")).to_have_text("Forget 1 record?")
+    expect(dialog).to_contain_text("Filter: names that begin with “test-”.")
+
+
 def test_a_lost_answer_is_unknown_until_the_retry(shop, reader):
     reader.expects("ERR_FAILED")
     put_keys(shop, "lost/", 250)
