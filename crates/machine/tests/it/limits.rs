@@ -414,11 +414,14 @@ fn a_visibility_is_over_before_its_turn_to_be_told_of() {
     assert_eq!(extended.remaining_ms, 1);
     let receipt = Receipt { id: JobId::parse(&id).unwrap(), token: Revision(token) };
     let required = Txn::of(Op::Require(Box::new(Condition::ReceiptValid(receipt))));
+    let nack = Txn::of(v1::NackRequest { id: id.clone(), token, ..Default::default() }.into());
     let receipts = vec![v1::JobReceipt { id, token, ..Default::default() }];
     let ack = Txn::of(v1::AckRequest { receipts, ..Default::default() }.into());
     // 1,000 of the 1,100 deliveries are handled before these.
-    for reply in apply(LONG_MS + 5, vec![beat, required, ack]) {
-        let refused = reply.unwrap_err().to_string();
+    let replies = apply(LONG_MS + 5, vec![beat, nack, required, ack]);
+    for reply in &replies[..2] {
+        let refused = reply.as_ref().unwrap_err().to_string();
         assert!(refused.ends_with("the visibility of the job is over"), "{refused}");
     }
+    assert!(replies[2..].iter().all(Result::is_ok), "a late acknowledgement counts: {replies:?}");
 }

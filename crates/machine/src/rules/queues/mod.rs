@@ -10,6 +10,11 @@
 //! at the first entry whose stamp reaches the end. An attempt counts from its delivery on, so a job
 //! that kills its workers ends as a dead letter.
 //!
+//! A late acknowledgement counts until the job is delivered again or cancelled, even if the job is
+//! dead by then: otherwise a job that succeeds slowly would run until it has no attempts left. Late
+//! heartbeats, failures and releases are refused. A transaction cannot use a late receipt once the
+//! group of the job has moved on, because its other operations would take effect out of order.
+//!
 //! # Order
 //!
 //! - A receiver that waits gets a job in the very commit that makes it ready.

@@ -14,6 +14,7 @@ use crate::rules::calls::Rule;
 use crate::rules::queues::job::check_queue_name;
 use crate::tables::queue_settings::{MINUTE_MS, check_settings, first_settings};
 use crate::tables::schema::{ObjectKey, Queue, Tally};
+use crate::types::LogTime;
 
 /// Applies the settings that a call contains. The others stay.
 fn change(settings: &mut v1::QueueSettings, given: &v1::QueueSettings) {
@@ -90,6 +91,17 @@ impl Commit<'_> {
             self.put_object(&key, Queue { number, settings, tally, tripped: None, passed_over: 0 });
         }
         key
+    }
+
+    /// A delivery that was counted as failed at `counted_at` has succeeded after all. A breaker
+    /// that has tripped since then stays open.
+    pub(super) fn retract_failure(&mut self, key: &ObjectKey, counted_at: LogTime) {
+        let queue = self.queue(key);
+        if queue.tally.failed > 0 && queue.tally.since <= counted_at {
+            let mut queue = queue.clone();
+            queue.tally.failed -= 1;
+            self.put_object(key, queue);
+        }
     }
 
     /// Counts the end of a delivery, if the queue has a breaker.

@@ -238,12 +238,21 @@ impl Commit<'_> {
         if known.is_some_and(|job| matches!(job.state, JobState::Done(_)) && job.token == receipt.token) {
             return Ok(true);
         }
-        let job = self.leased_job(&receipt)?.0.clone();
+        // A commit gives a job one token, so it cannot take back what it delivers itself.
+        let counts = |job: &&Job| job.awaits_ack(receipt.token) && job.token < self.at;
+        // The other operations of a transaction must not take effect after later jobs of the group.
+        let is_in_order = |job: &&Job| self.alone || !self.m.has_lost_turn(job);
+        let found = known.filter(counts).filter(is_in_order).cloned();
+        let mut job = found.ok_or_else(|| fenced(&receipt, known, self.m.stamp))?;
         let key = self.queue_of(&job);
         let group = job.group().cloned();
+        let expired_at = forget_expiry(&mut job);
         self.finish_job(&key, receipt.id, job, Ending::Done(result));
         self.trim_done(&key);
-        self.count_for_breaker(&key, false);
+        match expired_at {
+            Some(at) => self.retract_failure(&key, at),
+            None => self.count_for_breaker(&key, false),
+        }
         touched.push((key, group));
         Ok(false)
     }
@@ -404,18 +413,43 @@ impl Commit<'_> {
     }
 }
 
+impl Job {
+    /// The newest delivery, if its visibility ended without a word from the worker.
+    fn expired_delivery(&self) -> Option<&PastDelivery> {
+        let past = self.past.as_ref()?.last()?;
+        (past.token == self.token && past.how == HowEnded::Expired).then_some(past)
+    }
+
+    /// Whether the delivery with this token can still finish the job. It may be late, as long as
+    /// its worker has not ended it, and the job was neither delivered again nor cancelled.
+    fn awaits_ack(&self, token: Revision) -> bool {
+        self.token == token
+            && match self.state {
+                JobState::Leased(_) => true,
+                JobState::Done(_) | JobState::Cancelled(_) => false,
+                _ => self.expired_delivery().is_some(),
+            }
+    }
+}
+
 impl Machine {
-    /// Refuses unless the receipt belongs to the newest delivery of its job, and that is still in
-    /// progress.
+    /// Refuses unless a transaction could acknowledge the job with this receipt.
     pub(crate) fn check_receipt(&self, namespace: NamespaceId, receipt: &Receipt) -> Result<(), Rejection> {
         match self.objects.get::<Job>(&receipt.id.key(namespace)) {
-            Some(Job { token, state: JobState::Leased(lease), .. })
-                if *token == receipt.token && lease.until > self.stamp =>
-            {
-                Ok(())
-            }
+            Some(job) if job.awaits_ack(receipt.token) && !self.has_lost_turn(job) => Ok(()),
             job => Err(fenced(receipt, job, self.stamp).into()),
         }
+    }
+
+    /// Whether later jobs of its group may have run since the newest delivery of a job.
+    fn has_lost_turn(&self, job: &Job) -> bool {
+        let queue = || self.objects.get::<Queue>(self.objects.indexes.jobs.name(job.queue)?);
+        job.group().is_some()
+            && match job.state {
+                JobState::Dead(_) => !queue().is_some_and(|queue| queue.settings.dead_blocks_group()),
+                // A redrive resets the attempts, and moves the job to the end of its group.
+                _ => job.attempt == 0,
+            }
     }
 }
 
@@ -452,6 +486,16 @@ fn remember(job: &mut Job, past: PastDelivery) {
     }
     all.push(past);
     job.past = Some(Arc::new(all));
+}
+
+/// Removes an expired delivery from the history of a job, because it has succeeded after all.
+/// Returns when it expired.
+fn forget_expiry(job: &mut Job) -> Option<LogTime> {
+    let ended = job.expired_delivery()?.ended;
+    let mut past = Arc::unwrap_or_clone(job.past.take()?);
+    past.pop();
+    job.past = (!past.is_empty()).then(|| Arc::new(past));
+    Some(ended)
 }
 
 /// The pause after attempt `n` is `first * 2^(n-1)`, up to a limit. With jitter it is a random part
