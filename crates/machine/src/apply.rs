@@ -6,7 +6,8 @@
 //! 1. A repeated request gets its first answer.
 //! 2. Requirements and compares, nested ones too, are decided before the first operation.
 //! 3. Operations run in order, and each sees what those before it did. If one is refused, the whole
-//!    transaction is undone.
+//!    transaction is undone. The one exception is a single call that extends the retention of an
+//!    idempotency record.
 //!
 //! A transaction that changes something takes one revision, however many operations it has. Any
 //! other takes none. Changes leave in the order of (revision, index), and before the replies.
@@ -383,7 +384,12 @@ impl Machine {
         let ops = branch.ops;
         let used = self.usage_under_quota(txn.namespace);
         let mut commit = Commit::new(self, txn, ticket, out, branch.succeeded);
-        let ran = commit.run(branch, true).and_then(|reply| {
+        let ran = commit.run(branch, true);
+        if ran.is_err() && commit.keeps_changes {
+            commit.finish();
+            return Ran::Answered(ran);
+        }
+        let ran = ran.and_then(|reply| {
             used.map_or(Ok(()), |used| commit.keep_quota(used, ops))?;
             Ok(reply)
         });

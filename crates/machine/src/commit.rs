@@ -114,6 +114,8 @@ pub(crate) struct Commit<'a> {
     joined: Option<WaiterNumber>,
     /// Whether the current operation is the only one: only then may it wait.
     pub(crate) alone: bool,
+    /// The changes so far stay even if the operation is refused. Only for one that is `alone`.
+    pub(crate) keeps_changes: bool,
     /// What the server added to the current call.
     pub(crate) added: Added,
     /// Objects that got this revision as a token.
@@ -142,6 +144,7 @@ impl<'a> Commit<'a> {
             slots_given: BTreeSet::new(),
             joined: None,
             alone: false,
+            keeps_changes: false,
             added: Added::Nothing,
             numbered: BTreeSet::new(),
             failed: None,

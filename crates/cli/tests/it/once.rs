@@ -264,6 +264,7 @@ fn bad_input_over_http_is_refused() {
     assert_eq!((status, &done["not_retained"]), (200, &json!(true)));
     let (status, lost) = post(&server, "begin", &json!({"scope": "s", "key": "a/b"}));
     assert_eq!((status, lost["code"].as_str()), (409, Some("RESULT_NOT_RETAINED")), "{lost}");
+    assert_eq!(lost["facts"]["failed"], "false");
 }
 
 // ---- With the Rust client ----

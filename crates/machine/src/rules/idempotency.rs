@@ -7,6 +7,12 @@
 //! The token of an attempt is the revision of the commit that granted it. Only the newest attempt
 //! can send heartbeats, store checkpoints, complete or fail. All others are fenced.
 //!
+//! # Retention
+//!
+//! A later caller that sets a longer retention extends the record, in any state. That holds even if
+//! the call is refused because of this state, but not for a different request. No caller can
+//! shorten a retention: someone else may rely on it.
+//!
 //! # Work inside the service
 //!
 //! `Once` stores a finished record without an attempt. In a transaction it comes before the
@@ -194,6 +200,7 @@ impl Rule for Begin {
         ensure(has_one_name, "waiter", "set a request id or a `waiter`, not both")?;
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let now = commit.m.stamp;
+        commit.keeps_changes = commit.extend_retention(&key, self) && commit.alone;
         let record = commit.object::<IdempotencyRecord>(&key);
         if let Some((record, refusal)) = record.and_then(|record| Some((record, record.other_request(self)?))) {
             if let Some((first, done)) = record.corrected(self, now) {
@@ -252,6 +259,7 @@ impl Rule for v1::IdempotencyOnceRequest {
     fn run(&self, commit: &mut Commit<'_>) -> Result<v1::IdempotencyOnceReply, Rejection> {
         let key = commit.idempotency_key(&self.scope, &self.key)?;
         let (begin, now) = (begin_of_once(self), commit.m.stamp);
+        commit.keeps_changes = commit.extend_retention(&key, &begin) && commit.alone;
         let record = commit.object::<IdempotencyRecord>(&key);
         let already_done = record.is_some_and(|record| record.is_taken(now));
         if commit.added == Added::WasDone(!already_done) {
@@ -790,6 +798,25 @@ impl IdempotencyRecord {
         self.key_retention_ms > self.retention_ms
     }
 
+    /// The record with the retentions that `begin` sets, if one of them is longer and the request
+    /// is known to be the same.
+    fn extended(&self, begin: &Begin) -> Option<Self> {
+        let retention_ms = self.retention_ms.max(begin.retention_ms());
+        let key_retention_ms = self.key_retention_ms.max(begin.key_retention_ms);
+        let is_longer = (retention_ms, key_retention_ms) != (self.retention_ms, self.key_retention_ms);
+        let is_comparable = begin.fingerprint.is_none() || !self.fingerprint.is_empty();
+        if !is_longer || !is_comparable || self.other_request(begin).is_some() {
+            return None;
+        }
+        let mut record = Self { retention_ms, key_retention_ms, ..self.clone() };
+        if let RecordState::Open(open) = &mut record.state
+            && open.phase != AttemptPhase::Running
+        {
+            open.until = open.until.plus(retention_ms - self.retention_ms);
+        }
+        Some(record)
+    }
+
     pub fn checkpoints(&self) -> &[Checkpoint] {
         match &self.state {
             RecordState::Open(open) => &open.checkpoints,
@@ -945,6 +972,32 @@ impl Commit<'_> {
         Ok(key)
     }
 
+    /// Extends the record of the caller's request, if the caller sets a longer retention. Returns
+    /// whether it did.
+    fn extend_retention(&mut self, key: &ObjectKey, begin: &Begin) -> bool {
+        let Some(record) = self.object::<IdempotencyRecord>(key) else { return false };
+        let extended = record.extended(begin).or_else(|| {
+            // The caller may repeat the request that this record corrects.
+            let RecordState::Open(open) = &record.state else { return None };
+            record.other_request(begin)?;
+            let corrects = Some(Arc::new(record.corrected(begin, self.m.stamp)?.0.extended(begin)?));
+            let state = RecordState::Open(Box::new(OpenRecord { corrects, ..(**open).clone() }));
+            Some(IdempotencyRecord { state, ..record.clone() })
+        });
+        let Some(extended) = extended else { return false };
+        self.put_object(key, extended);
+        true
+    }
+
+    /// Extends a record for the waiters that get its outcome, and returns it. The record that they
+    /// extended when they came may have been removed since.
+    fn extend_for_waiters(&mut self, key: &ObjectKey, waiters: &[(WaiterNumber, Begin)]) -> IdempotencyRecord {
+        for (_, begin) in waiters {
+            self.extend_retention(key, begin);
+        }
+        self.object::<IdempotencyRecord>(key).expect("it was just stored").clone()
+    }
+
     fn wait_for_attempt(&mut self, key: &ObjectKey, begin: &Begin) -> Result<(), Rejection> {
         self.check_alone()?;
         let limit = self.m.limit(Limit::LockWaiters);
@@ -1013,13 +1066,14 @@ impl Commit<'_> {
             let had_fingerprint = !record.fingerprint.is_empty();
             Some(Before { attempt: record.attempt, phase: record.phase()?, had_fingerprint })
         });
+        let kept = before.map_or((0, 0), |record| (record.retention_ms, record.key_retention_ms));
         let record = IdempotencyRecord {
             attempt,
             number: granted.attempt_no,
             first: before.map_or(now, |record| record.first),
             first_attempt,
-            retention_ms: begin.retention_ms.unwrap_or(RETENTION_DEFAULT_MS),
-            key_retention_ms: begin.key_retention_ms,
+            retention_ms: begin.retention_ms.unwrap_or(RETENTION_DEFAULT_MS).max(kept.0),
+            key_retention_ms: begin.key_retention_ms.max(kept.1),
             note: begin.note.as_str().into(),
             fingerprint: stored.or_else(given).unwrap_or_default(),
             decided_by: before.and_then(|record| record.decided_by.clone()),
@@ -1098,20 +1152,20 @@ impl Commit<'_> {
     ) -> u64 {
         let now = self.m.stamp;
         let done = DoneRecord { at: now, failed, result };
-        let record = IdempotencyRecord { state: RecordState::Done(done.clone()), ..record };
-        let kept_ms = record.retention_ms;
-        self.put_object(key, record.clone());
-        if record.fingerprint.is_empty() {
+        let has_fingerprint = !record.fingerprint.is_empty();
+        self.put_object(key, IdempotencyRecord { state: RecordState::Done(done.clone()), ..record });
+        if !has_fingerprint {
             self.refuse_other_requests(key);
         }
         let waiters = self.waiting_begins(key);
+        let record = self.extend_for_waiters(key, &waiters);
         if let Some((_, begin)) = waiters.first() {
             // They share one answer: there may be thousands of them, and the result may be large.
             let replay = replay(&begin.key, &record, &done, now);
             let answer = replay.map(|it| OpReply::from(Answer::IdempotencyBegin(begin_reply(begin, it))));
             waiters.iter().for_each(|(number, _)| self.end_wait(*number, answer.clone()));
         }
-        kept_ms
+        record.retention_ms
     }
 
     /// Ends an attempt without a result. The first waiter that may repeat the work gets the next
@@ -1132,7 +1186,9 @@ impl Commit<'_> {
             AttemptPhase::Abandoned => self.grant_first_attempt(key, may_repeat)?,
             AttemptPhase::Running | AttemptPhase::NeedsReconcile => false,
             AttemptPhase::Skipped => {
-                for (number, begin) in self.waiting_begins(key) {
+                let waiters = self.waiting_begins(key);
+                let record = self.extend_for_waiters(key, &waiters);
+                for (number, begin) in waiters {
                     self.end_begin(number, &begin, Ok(record.skipped(now)));
                 }
                 return Ok(());
@@ -1182,6 +1238,7 @@ impl Commit<'_> {
         self.put_object(key, IdempotencyRecord::clone(&first));
         let (own, others): (Vec<_>, Vec<_>) =
             self.waiting_begins(key).into_iter().partition(|(_, begin)| first.other_request(begin).is_none());
+        let first = Arc::new(self.extend_for_waiters(key, &own));
         if let RecordState::Done(done) = &first.state {
             for (number, begin) in own {
                 self.end_begin(number, &begin, replay(&begin.key, &first, done, now));
@@ -1309,6 +1366,7 @@ fn replay(key: &str, record: &IdempotencyRecord, done: &DoneRecord, now: LogTime
         let why = format!("`{key}` has run; its result of {} bytes is not kept", lost.size);
         let sha256: String = lost.sha256.iter().map(|b| format!("{b:02x}")).collect();
         let refusal = Refusal::new(RefusalCode::ResultNotRetained, why).fact("status", result.status);
+        let refusal = refusal.fact("failed", done.failed);
         return Err(record.facts(refusal, key, now).fact("size", lost.size).fact("sha256", sha256).into());
     }
     Ok(Begun::Replay(v1::IdempotencyReplay {
