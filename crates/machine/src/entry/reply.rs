@@ -286,6 +286,12 @@ coded_enum! {
             place: Box<str>,
             why: Box<Rejection>,
         } = 26,
+        /// The key exists, and is not as an operation expects. If `value_size` is set, the value
+        /// was left out to save memory.
+        KeyConflict {
+            current: Record,
+            value_size: Option<u64>,
+        } = 27,
         /// The cluster's behaviour version does not support this yet.
         NotYet {
             behaviour: u16,
@@ -325,6 +331,24 @@ impl Rejection {
     pub fn cause(&self) -> &Self {
         if let Self::At { why, .. } = self { why } else { self }
     }
+
+    /// The rejection without the value of a key. `None` if it has no value.
+    pub(crate) fn without_value(&self) -> Option<Self> {
+        match self {
+            Self::At { place, why } => Some(Self::At { place: place.clone(), why: Box::new(why.without_value()?) }),
+            Self::KeyConflict { current, value_size: None } => Some(Self::KeyConflict {
+                current: Record::new(current.key(), current.meta(), current.tail(), b""),
+                value_size: Some(current.value().len() as u64),
+            }),
+            _ => None,
+        }
+    }
+}
+
+/// The state of a key, for a caller that expected another one.
+pub(crate) fn describe_key(record: &Record) -> String {
+    let meta = record.meta();
+    format!("key `{}` is at version {}, changed at {}", text(record.name()), meta.version, meta.mod_revision)
 }
 
 impl From<Refusal> for Rejection {
@@ -424,6 +448,7 @@ impl fmt::Display for Rejection {
             Self::Invalid { why } => f.write_str(why),
             Self::Refused(refusal) => f.write_str(&refusal.why),
             Self::At { why, .. } => why.fmt(f),
+            Self::KeyConflict { current, .. } => f.write_str(&describe_key(current)),
             Self::NotYet { behaviour } => {
                 write!(f, "this needs behaviour version {behaviour}, which the cluster has not reached")
             }

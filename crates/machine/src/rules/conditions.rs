@@ -16,7 +16,7 @@ use crate::entry::check;
 use crate::entry::command::{Compare, CompareTarget, Condition, CounterWithin, Limit, Op, Relation, RequireLock, Txn};
 use crate::entry::record::{Meta, Record};
 use crate::entry::refusal::{Refusal, RefusalCode, text};
-use crate::entry::reply::{Failed, OpReply, Rejection};
+use crate::entry::reply::{Failed, OpReply, Rejection, describe_key};
 use crate::rules::registry::reads::check_registered;
 use crate::rules::{configs, schedules};
 use crate::state::Machine;
@@ -169,8 +169,11 @@ impl Machine {
                 if any.iter().any(|expected| self.compare(namespace, expected)) {
                     return Ok(());
                 }
-                let Failed { why, facts, .. } = self.explain_keys(0, first);
-                Err(Refusal { facts, ..Refusal::new(RefusalCode::Conflict, why) }.into())
+                let Failed { why, facts, record, .. } = self.explain_keys(0, first);
+                Err(match record {
+                    Some(current) => Rejection::KeyConflict { current, value_size: None },
+                    None => Refusal { facts, ..Refusal::new(RefusalCode::Conflict, why) }.into(),
+                })
             }
         }
     }
@@ -200,9 +203,7 @@ impl Machine {
         let (why, facts) = match &record {
             None => (format!("key `{name}` does not exist"), vec![("name", name)]),
             Some(record) => {
-                let meta = record.meta();
-                let why = format!("key `{name}` is at version {}, changed at {}", meta.version, meta.mod_revision);
-                (why, vec![("name", name), ("version", meta.version.to_string())])
+                (describe_key(record), vec![("name", name), ("version", record.meta().version.to_string())])
             }
         };
         let facts = facts.into_iter().map(|(name, value)| (name.into(), value.into())).collect();

@@ -588,7 +588,7 @@ impl Remembered {
     /// The position in the order of answers, if the body can be dropped.
     fn body(&self) -> Option<u64> {
         match &self.state {
-            State::Answered { order, reply, .. } if reply.len() > BODY_BYTES_MIN && is_done(reply) => Some(*order),
+            State::Answered { order, reply, .. } if reply.len() > BODY_BYTES_MIN && has_body(reply) => Some(*order),
             _ => None,
         }
     }
@@ -633,10 +633,9 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     if !is_large {
         reply.encode(&mut bytes);
     }
-    if (is_large || bytes.len() > BODY_BYTES_MAX)
-        && let Ok(whole) = &reply.result
-    {
-        if let [only] = &whole.results[..]
+    if is_large || bytes.len() > BODY_BYTES_MAX {
+        if let Ok(whole) = &reply.result
+            && let [only] = &whole.results[..]
             && only.repeats_state()
         {
             return None;
@@ -646,11 +645,11 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     Some(bytes.into())
 }
 
-/// An answer without its body. A refusal has no body, so it stays whole.
+/// An answer without its body. A refusal only loses the value of a conflicting key.
 fn outcome(reply: &Reply) -> Box<[u8]> {
     let result = match &reply.result {
         Ok(whole) => Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] }),
-        Err(refused) => Err(refused.clone()),
+        Err(refused) => Err(refused.without_value().unwrap_or_else(|| refused.clone())),
     };
     let mut bytes = Vec::new();
     Reply { result, revision: reply.revision, replayed: reply.replayed }.encode(&mut bytes);
@@ -659,6 +658,11 @@ fn outcome(reply: &Reply) -> Box<[u8]> {
 
 fn decoded(reply: &[u8]) -> Reply {
     Reply::decode(reply).expect("a remembered reply was encoded here or checked when it was loaded")
+}
+
+fn has_body(reply: &[u8]) -> bool {
+    let has_value = |reply: Reply| reply.result.is_err_and(|refused| refused.without_value().is_some());
+    is_done(reply) || Reply::decode(reply).is_ok_and(has_value)
 }
 
 /// Whether a remembered answer is a success: the flag behind format, revision and `replayed`.

@@ -735,6 +735,28 @@ fn everything_left_behind_counts_for_its_namespace() {
     }
 }
 
+/// A conflict returns the value of its key. That needs the right to read it, and a large value is
+/// not remembered for retries.
+#[test]
+fn the_value_in_a_conflict_is_protected_and_not_remembered() {
+    let mut log = Log::with_users();
+    let namespace = team(&mut log, v1::NamespaceQuota::default());
+    log.apply("root", put_in(namespace, "k", 100_000)).unwrap();
+    let span = Span::one(Key::new(Space::Keys, namespace, b"k"));
+    let absent = Compare { span, relation: Relation::Equal, target: CompareTarget::Version(0) };
+    let require = Op::Require(Box::new(Condition::KeyIs(vec![absent])));
+    let txn = Txn { namespace, request: Some(RequestId::Uuid([1; 16])), ..Txn::of(require) };
+    log.add_user("bob", "");
+    let denied = log.apply("bob", txn.clone()).unwrap_err();
+    assert!(matches!(&denied, Rejection::Refused(why) if why.code == RefusalCode::Denied), "{denied}");
+    let before = log.machine.usage(namespace).bytes;
+    for expected in [(100_000, None), (0, Some(100_000))] {
+        let Err(Rejection::KeyConflict { current, value_size }) = log.apply("root", txn.clone()) else { panic!() };
+        assert_eq!((current.value().len(), value_size), expected);
+    }
+    assert!(log.machine.usage(namespace).bytes < before + 1_000);
+}
+
 /// Remembered answers stay within the quota of their namespace, and nothing runs twice because of
 /// that.
 #[test]

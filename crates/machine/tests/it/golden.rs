@@ -238,6 +238,7 @@ fn replies() -> Vec<(&'static str, Reply)> {
         ("other storage", Err(Rejection::OtherStorage { id: MemberId(300) })),
         ("rolled back", Err(Rejection::RolledBack { id: MemberId(300), boots: 2, recorded: 3 })),
         ("at its place", Err(Rejection::At { place: "1.0".into(), why: Box::new(Rejection::Mismatch) })),
+        ("key conflict", Err(Rejection::KeyConflict { current: record(), value_size: Some(300) })),
     ];
     results
         .into_iter()

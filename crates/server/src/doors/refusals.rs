@@ -18,7 +18,7 @@ use crate::context::NoPlace;
 use crate::core::handle::Failure;
 use crate::doors::etcd::encode;
 use crate::doors::native::kv::leave_value_out;
-use crate::doors::native::text;
+use crate::doors::native::{record, text};
 use crate::limits::account::Spent;
 use crate::limits::places::Full;
 
@@ -240,6 +240,7 @@ fn code_of(rejection: &Rejection) -> &'static str {
         Rejection::Deadlock { .. } => "DEADLOCK",
         Rejection::Fenced { .. } => "FENCED",
         Rejection::MemberExists { .. } | Rejection::OtherStorage { .. } | Rejection::RolledBack { .. } => "CONFLICT",
+        Rejection::KeyConflict { .. } => "CONFLICT",
         Rejection::MemberRemoved { .. } => "NOT_FOUND",
         Rejection::Refused(refusal) => code_of_refusal(refusal.code),
         Rejection::At { why, .. } => code_of(why),
@@ -378,6 +379,11 @@ pub(crate) fn native_rejection(rejection: &Rejection, kind: Kind, stamp: LogTime
         Rejection::At { place, why } => {
             e = native_rejection(why, kind, stamp);
             fact(&mut e, "op", place);
+        }
+        Rejection::KeyConflict { current, value_size } => {
+            fact(&mut e, "name", text(current.name()));
+            fact(&mut e, "version", current.meta().version);
+            e.current = Some(v1::Record { size: *value_size, ..record(current) });
         }
         Rejection::EmptyKey => fact(&mut e, "field", "key"),
         Rejection::TooManyOps { max, .. } => {
@@ -581,7 +587,7 @@ fn shortened(mut error: v1::Error) -> v1::Error {
         error.message = format!("{}...{}", &text[..begin], &text[end..]);
     }
     if error.encoded_len() > ERROR_BYTES_MAX {
-        error.current.iter_mut().for_each(leave_value_out);
+        error.current.iter_mut().filter(|current| current.size.is_none()).for_each(leave_value_out);
     }
     error
 }

@@ -54,6 +54,29 @@ async fn session(sessions: &mut Caller) -> u64 {
 }
 
 #[tokio::test]
+async fn a_conflict_in_a_transaction_returns_the_current_key() {
+    use v1::txn_op::Op;
+    let fixture = Fixture::start().await;
+    let mut caller = Caller::new(fixture.channel().await);
+    caller.call(put("short", "1")).await.unwrap();
+    caller.call(put("long", &"x".repeat(100_000))).await.unwrap();
+    let expect = Some(v1::Expect { fact: Some(v1::expect::Fact::Version(7)) });
+    for (id, key, expected) in
+        [(1, "short", Some(("1", None))), (2, "long", Some(("", Some(100_000)))), (3, "no", None)]
+    {
+        let delete = v1::DeleteRequest { key: key.to_owned(), expect: expect.clone(), ..Default::default() };
+        let nested = v1::TxnBody { then: vec![v1::TxnOp { op: Some(Op::Delete(delete)) }], ..Default::default() };
+        let then = [Op::Put(put("other", "1")), Op::Txn(nested)].map(|op| v1::TxnOp { op: Some(op) }).into();
+        let txn = v1::TxnRunRequest { then, request: uuid(id), ..Default::default() };
+        let first = error(&caller.call(txn.clone()).await.unwrap_err());
+        assert_eq!((first.code.as_str(), &*first.facts["name"], &*first.facts["op"]), ("CONFLICT", key, "1.0"));
+        assert_eq!(first.current.as_ref().map(|current| (current.value.as_str(), current.size)), expected);
+        caller.call(put(key, "changed")).await.unwrap();
+        assert_eq!(error(&caller.call(txn).await.unwrap_err()), first, "a retry gets the same error");
+    }
+}
+
+#[tokio::test]
 async fn keys() {
     let fixture = Fixture::start().await;
     let mut kv = Caller::new(fixture.channel().await);
