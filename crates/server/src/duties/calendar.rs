@@ -1,8 +1,9 @@
 //! Calendars of schedules: computes when the next tick comes.
 //!
 //! A calendar means the same as in a crontab, by the rules of cron(8) in Vixie's cron and cronie.
-//! Everything that cron(8) does not have is refused, so that no line has different meanings there
-//! and here.
+//! It can also use what other schedulers have added, such as Quartz and Kubernetes: `?`, steps
+//! without an end (`5/10`), ranges that wrap around (`22-2`), and the days of [`DayRule`]. The days
+//! of the week always have the numbers of cron(8), although Quartz counts from Sunday = 1.
 //!
 //! - An accepted calendar has a tick within the next century. A refusal names the field and the
 //!   reason.
@@ -10,14 +11,15 @@
 //!   instant.
 //! - Jobs at fixed hours are neither lost nor repeated when summer time begins or ends. If their
 //!   time is skipped, they run right after the change; if it comes twice, they run the first time
-//!   only. If the minute or the hour begins with `*`, the calendar simply follows the clock.
+//!   only. If the minute or the hour begins with `*` (or `?` or `0/`, which mean the same), the
+//!   calendar simply follows the clock.
 //! - A change of three hours or more, such as a country that crosses the date line, is a new time
 //!   for all calendars.
 //!
 //! The rules of time zones are built in, so they may differ between members of different releases.
 
 use jiff::Timestamp;
-use jiff::civil::Date;
+use jiff::civil::{Date, Weekday};
 use jiff::tz::TimeZone;
 
 /// Instants are milliseconds since 1970.
@@ -51,19 +53,33 @@ struct Field {
     name: &'static str,
     min: u32,
     max: u32,
+    /// The number of different values. Sunday has two numbers.
+    cycle: u32,
     names: &'static [&'static str],
 }
 
-const MONTHS: [&str; 12] = ["JAN", "FEB", "MAR", "APR", "MAY", "JUN", "JUL", "AUG", "SEP", "OCT", "NOV", "DEC"];
-const WEEKDAYS: [&str; 7] = ["SUN", "MON", "TUE", "WED", "THU", "FRI", "SAT"];
-
-const FIELDS: [Field; 5] = [
-    Field { name: "minute", min: 0, max: 59, names: &[] },
-    Field { name: "hour", min: 0, max: 23, names: &[] },
-    Field { name: "day of the month", min: 1, max: 31, names: &[] },
-    Field { name: "month", min: 1, max: 12, names: &MONTHS },
-    Field { name: "day of the week", min: 0, max: 7, names: &WEEKDAYS },
+const MONTHS: [&str; 12] = [
+    "JANUARY",
+    "FEBRUARY",
+    "MARCH",
+    "APRIL",
+    "MAY",
+    "JUNE",
+    "JULY",
+    "AUGUST",
+    "SEPTEMBER",
+    "OCTOBER",
+    "NOVEMBER",
+    "DECEMBER",
 ];
+const WEEKDAYS: [&str; 7] = ["SUNDAY", "MONDAY", "TUESDAY", "WEDNESDAY", "THURSDAY", "FRIDAY", "SATURDAY"];
+
+const MINUTE_FIELD: Field = Field { name: "minute", min: 0, max: 59, cycle: 60, names: &[] };
+const HOUR_FIELD: Field = Field { name: "hour", min: 0, max: 23, cycle: 24, names: &[] };
+const DAY_FIELD: Field = Field { name: "day of the month", min: 1, max: 31, cycle: 31, names: &[] };
+const MONTH_FIELD: Field = Field { name: "month", min: 1, max: 12, cycle: 12, names: &MONTHS };
+const WEEKDAY_FIELD: Field = Field { name: "day of the week", min: 0, max: 7, cycle: 7, names: &WEEKDAYS };
+const FIELDS: [Field; 5] = [MINUTE_FIELD, HOUR_FIELD, DAY_FIELD, MONTH_FIELD, WEEKDAY_FIELD];
 
 /// A calendar in its time zone.
 #[derive(Debug)]
@@ -78,19 +94,38 @@ enum Rule {
     Cron(Cron),
 }
 
-/// The values of the five fields, with a bit for each value.
+/// The values of the five fields. A `u64` is a set, with a bit for each value.
 #[derive(Debug)]
 struct Cron {
     minutes: u64,
     hours: u64,
-    days: u64,
+    days: Vec<DayRule>,
     months: u64,
-    weekdays: u64,
-    /// A day must fit both fields for days, because one of them begins with `*`. Otherwise one is
-    /// enough.
+    weekdays: Vec<DayRule>,
+    /// A day must fit both fields for days, because one of them begins with `*`, or the second with
+    /// `+`. Otherwise one is enough.
     needs_both_days: bool,
     /// The minute or the hour begins with `*`, so changes of the clock need no special rules.
     follows_clock: bool,
+}
+
+/// One item in the list of a field for days.
+#[derive(Clone, Copy, Debug)]
+enum DayRule {
+    /// `1-15`: these days of the month.
+    Days(u64),
+    /// `L` or `L-3`: this many days before the last one of the month.
+    BeforeLast(i8),
+    /// `15W`: the workday that is nearest to this day.
+    Workday(i8),
+    /// `LW` or `L-3W`: the same for a day that is counted from the end.
+    WorkdayBeforeLast(i8),
+    /// `MON-FRI`: these days of the week.
+    Weekdays(u64),
+    /// `MON#2`: their nth occurrence in the month.
+    NthWeekday(u64, i8),
+    /// `FRIL` or `FRI#L`: their last occurrence in the month.
+    LastWeekday(u64),
 }
 
 /// Why a calendar cannot be read: the field of the request, and the reason.
@@ -243,9 +278,8 @@ impl Cron {
         let Some(date) = since.and_then(|since| Date::constant(1970, 1, 1).checked_add(since)).ok() else {
             return false;
         };
-        let has = |set: u64, value: i8| set >> value & 1 == 1;
-        let (of_month, of_week) =
-            (has(self.days, date.day()), has(self.weekdays, date.weekday().to_sunday_zero_offset()));
+        let fits = |rules: &[DayRule]| rules.iter().any(|rule| rule.matches(date));
+        let (of_month, of_week) = (fits(&self.days), fits(&self.weekdays));
         has(self.months, date.month()) && if self.needs_both_days { of_month && of_week } else { of_month || of_week }
     }
 
@@ -258,6 +292,37 @@ impl Cron {
             (from..60).find(|minute| self.minutes >> minute & 1 == 1).map(|minute| hour * 60 + minute)
         })
     }
+}
+
+impl DayRule {
+    fn matches(self, date: Date) -> bool {
+        let (day, last, weekday) = (date.day(), date.days_in_month(), date.weekday().to_sunday_zero_offset());
+        match self {
+            Self::Days(days) => has(days, day),
+            Self::BeforeLast(days) => day == last - days,
+            Self::Workday(near) => nearest_workday(date, near) == Some(day),
+            Self::WorkdayBeforeLast(days) => nearest_workday(date, last - days) == Some(day),
+            Self::Weekdays(weekdays) => has(weekdays, weekday),
+            Self::NthWeekday(weekdays, nth) => has(weekdays, weekday) && (day + 6) / 7 == nth,
+            Self::LastWeekday(weekdays) => has(weekdays, weekday) && day + 7 > last,
+        }
+    }
+}
+
+fn has(set: u64, value: i8) -> bool {
+    set >> value & 1 == 1
+}
+
+/// The day from Monday to Friday that is nearest to `day`, without leaving the month of `date`.
+/// `None` if the month has no such day.
+fn nearest_workday(date: Date, day: i8) -> Option<i8> {
+    Some(match Date::new(date.year(), date.month(), day).ok()?.weekday() {
+        Weekday::Saturday if day == 1 => 3,
+        Weekday::Saturday => day - 1,
+        Weekday::Sunday if day == date.days_in_month() => day - 2,
+        Weekday::Sunday => day + 1,
+        _ => day,
+    })
 }
 
 /// The first full minute at or after an instant.
@@ -276,7 +341,7 @@ fn read_zone(name: &str) -> Result<TimeZone, Wrong> {
 fn read_rule(text: &str) -> Result<Rule, String> {
     let text = text.trim();
     let (name, length) = text.split_once(char::is_whitespace).unwrap_or((text, ""));
-    if name == "@every" {
+    if name.eq_ignore_ascii_case("@every") {
         return read_every(length.trim()).map(Rule::Every);
     }
     let fields = match NAMES.iter().find(|(name, _)| name.eq_ignore_ascii_case(text)) {
@@ -326,37 +391,70 @@ fn read_fields(text: &str) -> Result<Cron, String> {
     if let Some(zone) = texts.iter().find(|text| text.contains('=')) {
         return Err(format!("`{zone}` does not belong here: the time zone is a separate setting"));
     }
-    let &[minute, hour, day, _, weekday] = &texts[..] else {
+    let &[minute, hour, day, month, weekday] = &texts[..] else {
         let names = FIELDS.each_ref().map(|field| field.name).join(", ");
         let more = if texts.len() > 5 { "; seconds, years and commands are not supported" } else { "" };
         return Err(format!("`{text}` has {} fields where there are 5: {names}{more}", texts.len()));
     };
-    let mut sets = [0; 5];
-    for (place, (field, text)) in FIELDS.iter().zip(&texts).enumerate() {
-        let in_field = |why: String| {
-            let Field { name, min, max, .. } = field;
-            format!("field {}, the {name} ({min} to {max}), is `{text}`: {why}", place + 1)
-        };
-        sets[place] = field.read(text).map_err(in_field)?;
+    let in_field = |index: usize| {
+        let (Field { name, min, max, .. }, text) = (&FIELDS[index], texts[index]);
+        move |why: String| format!("field {}, the {name} ({min} to {max}), is `{text}`: {why}", index + 1)
+    };
+    let has_star = |field: &str| field.starts_with(['*', '?']);
+    let weekdays = weekday.strip_prefix('+').unwrap_or(weekday);
+    Ok(Cron {
+        minutes: MINUTE_FIELD.read(minute).map_err(in_field(0))?,
+        hours: HOUR_FIELD.read(hour).map_err(in_field(1))?,
+        days: day.split(',').map(read_day).collect::<Result<_, _>>().map_err(in_field(2))?,
+        months: MONTH_FIELD.read(month).map_err(in_field(3))?,
+        weekdays: weekdays.split(',').map(read_weekday).collect::<Result<_, _>>().map_err(in_field(4))?,
+        needs_both_days: has_star(day) || has_star(weekday) || weekday.starts_with('+'),
+        follows_clock: [minute, hour].iter().any(|field| has_star(field) || field.starts_with("0/")),
+    })
+}
+
+/// One item of the day of the month.
+fn read_day(item: &str) -> Result<DayRule, String> {
+    let near = item.strip_suffix(['W', 'w']);
+    if let Some(offset) = near.unwrap_or(item).strip_prefix(['L', 'l']) {
+        let days =
+            if offset.is_empty() { Some(0) } else { offset.strip_prefix('-').and_then(|days| days.parse().ok()) };
+        let days = days.filter(|days| (0..=30).contains(days));
+        let days = days.ok_or("write `L` for the last day, or `L-1` to `L-30` for a day before it")?;
+        return Ok(if near.is_some() { DayRule::WorkdayBeforeLast(days) } else { DayRule::BeforeLast(days) });
     }
-    let [minutes, hours, days, months, weekdays] = sets;
-    // Sunday has two numbers.
-    let weekdays = weekdays | weekdays >> 7 & 1;
-    let has_star = |field: &str| field.starts_with('*');
-    let needs_both_days = has_star(day) || has_star(weekday);
-    let follows_clock = has_star(minute) || has_star(hour);
-    Ok(Cron { minutes, hours, days, months, weekdays, needs_both_days, follows_clock })
+    match near {
+        None => DAY_FIELD.read_item(item).map(DayRule::Days),
+        Some(day) if is_number(day) => Ok(DayRule::Workday(DAY_FIELD.value(day)? as i8)),
+        Some(_) => Err("`W` needs a single day: write `15W` or `LW`".to_owned()),
+    }
+}
+
+/// One item of the day of the week.
+fn read_weekday(item: &str) -> Result<DayRule, String> {
+    let read = |days: &str| WEEKDAY_FIELD.read_item(days);
+    if let Some((days, nth)) = item.split_once('#') {
+        if nth.eq_ignore_ascii_case("L") {
+            return read(days).map(DayRule::LastWeekday);
+        }
+        let nth = nth.parse().ok().filter(|nth| (1..=5).contains(nth));
+        return Ok(DayRule::NthWeekday(read(days)?, nth.ok_or("`#` must be followed by 1 to 5, or by `L`")?));
+    }
+    match item.strip_suffix(['L', 'l']) {
+        // By itself, it is the last day of the week, as in Quartz.
+        Some("") => read("SAT").map(DayRule::Weekdays),
+        Some(days) => read(days).map(DayRule::LastWeekday),
+        None => read(item).map(DayRule::Weekdays),
+    }
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
 }
 
 impl Field {
     /// A list of values, ranges and steps.
     fn read(&self, text: &str) -> Result<u64, String> {
-        if let Some(foreign) = text.chars().find(|c| !c.is_alphanumeric() && !"*,-/".contains(*c)) {
-            return Err(match foreign {
-                '?' => "cron(8) has no `?`: write `*`".to_owned(),
-                _ => format!("cron(8) has no `{foreign}`"),
-            });
-        }
         text.split(',').try_fold(0, |set, item| Ok(set | self.read_item(item)?))
     }
 
@@ -365,37 +463,37 @@ impl Field {
             Some((range, step)) => (range, Some(step)),
             None => (item, None),
         };
+        let end = self.min + self.cycle - 1;
         let (first, last) = match range.split_once('-') {
-            _ if range == "*" => (self.min, self.max),
+            _ if range == "*" || range == "?" => (self.min, end),
             Some((first, last)) => (self.value(first)?, self.value(last)?),
-            None => {
-                let value = self.value(range)?;
-                if let Some(step) = step {
-                    return Err(format!("a step needs a range: write `{range}-{}/{step}`", self.max));
-                }
-                (value, value)
-            }
+            None if step.is_some() => (self.value(range)?, end),
+            None => self.value(range).map(|value| (value, value))?,
         };
-        if first > last {
-            return Err(self.goes_back(first, last));
-        }
+        // A range that ends before it begins continues at the start of the field.
+        let last = if last < first { last + self.cycle } else { last };
         let step = step.map_or(Ok(1), |step| self.step(step))?;
-        Ok((first..=last).step_by(step).fold(0, |set, value| set | 1 << value))
+        let values = (first..=last).step_by(step).map(|value| self.min + (value - self.min) % self.cycle);
+        Ok(values.fold(0, |set, value| set | 1 << value))
     }
 
     fn value(&self, text: &str) -> Result<u32, String> {
         if text.is_empty() {
             return Err("a value is missing".to_owned());
         }
-        if text.bytes().all(|byte| byte.is_ascii_digit()) {
+        if is_number(text) {
             let value = text.parse().ok().filter(|value| (self.min..=self.max).contains(value));
             return value.ok_or_else(|| format!("{text} is not between {} and {}", self.min, self.max));
         }
-        let place = self.names.iter().position(|name| name.eq_ignore_ascii_case(text));
-        place.map(|place| place as u32 + self.min).ok_or_else(|| match self.names {
-            [] => format!("`{text}` is not a number"),
-            [first, second, ..] => format!("`{text}` is neither a number nor a name such as {first} or {second}"),
-            [_] => format!("`{text}` is not known"),
+        let is_named = |name: &&str| name.eq_ignore_ascii_case(text) || name[..3].eq_ignore_ascii_case(text);
+        self.names.iter().position(is_named).map(|index| index as u32 + self.min).ok_or_else(|| match self.names {
+            _ if text == "H" || text.starts_with("H(") || text.contains('~') => {
+                "random values are not supported: choose a number".to_owned()
+            }
+            [first, second, ..] => {
+                format!("`{text}` is neither a number nor a name such as {} or {}", &first[..3], &second[..3])
+            }
+            _ => format!("`{text}` is not a number"),
         })
     }
 
@@ -403,20 +501,11 @@ impl Field {
         let step: usize = text.parse().map_err(|_| format!("`{text}` is not the number of a step"))?;
         match step {
             0 => Err("a step must be at least 1".to_owned()),
-            _ if step > (self.max - self.min) as usize => Err(format!("a step of {step} is too large for this field")),
+            _ if step > self.cycle as usize => {
+                Err(format!("a step of {step} is too large for this field: use `@every` for such an interval"))
+            }
             _ => Ok(step),
         }
-    }
-
-    /// The error for a range that cron(8) refuses, with what to use instead.
-    fn goes_back(&self, first: u32, last: u32) -> String {
-        if self.max == 7 && last == 0 {
-            return format!("the range goes back: Sunday at its end is 7, so write `{first}-7`");
-        }
-        // Sunday has two numbers, but is named only once.
-        let end = if self.max == 7 { 6 } else { self.max };
-        let range = |first, last| if first == last { format!("{first}") } else { format!("{first}-{last}") };
-        format!("the range goes back: write `{},{}`", range(first, end), range(self.min, last))
     }
 }
 
@@ -459,6 +548,63 @@ mod tests {
         check("@yearly", "", "2026-01-01T00:00:00Z", &["2027-01-01T00:00:00Z"]);
         check("@every 1h30m", "", "2026-01-28T00:00:00.5Z", &["2026-01-28T01:30:00.5Z", "2026-01-28T03:00:00.5Z"]);
         check("@every 90s", "", "2026-01-28T00:00:00Z", &["2026-01-28T00:01:30Z", "2026-01-28T00:03:00Z"]);
+    }
+
+    #[test]
+    fn days_are_those_of_other_schedulers() {
+        for (fields, from, days) in [
+            ("L * *", "2028-01-01", "2028-01-31 2028-02-29 2028-03-31 2028-04-30"),
+            ("L-3 * ?", "2026-01-01", "2026-01-28 2026-02-25 2026-03-28"),
+            ("L-30 * ?", "2026-01-02", "2026-03-01 2026-05-01"),
+            // These months end on a Saturday, a Saturday, a Tuesday, a Thursday and a Sunday.
+            ("LW * *", "2026-01-01", "2026-01-30 2026-02-27 2026-03-31 2026-04-30 2026-05-29"),
+            ("l-2w * *", "2026-01-01", "2026-01-29 2026-02-26 2026-03-30"),
+            ("15W * *", "2026-07-01", "2026-07-15 2026-08-14 2026-09-15 2026-10-15 2026-11-16"),
+            ("1W * *", "2026-07-02", "2026-08-03 2026-09-01"),
+            ("31W * *", "2026-04-01", "2026-05-29 2026-07-31"),
+            ("1,15w,L * *", "2026-02-02", "2026-02-16 2026-02-28 2026-03-01"),
+            ("? * 5L", "2026-06-01", "2026-06-26 2026-07-31"),
+            ("* * fril", "2026-06-01", "2026-06-26 2026-07-31"),
+            ("* * FRI#L", "2026-06-01", "2026-06-26 2026-07-31"),
+            ("? * 1#5", "2026-01-01", "2026-03-30 2026-06-29 2026-08-31"),
+            ("* * 7#1,sat#2,WEDL", "2026-02-02", "2026-02-14 2026-02-25 2026-03-01"),
+            ("? * L", "2026-01-01", "2026-01-03 2026-01-10"),
+            ("L * MON#1", "2026-01-01", "2026-01-05 2026-01-31 2026-02-02"),
+            ("13 * +FRI", "2026-02-14", "2026-03-13 2026-11-13"),
+            // Only a field that begins with `*` must match together with the other one.
+            ("*/2 * MON", "2026-01-01", "2026-01-05 2026-01-19"),
+            ("1/2 * MON", "2026-01-10", "2026-01-11 2026-01-12 2026-01-13"),
+        ] {
+            let ticks: Vec<String> = days.split(' ').map(|day| format!("{day}T12:00:00Z")).collect();
+            let ticks: Vec<&str> = ticks.iter().map(String::as_str).collect();
+            check(&format!("0 12 {fields}"), "", &format!("{from}T00:00:00Z"), &ticks);
+        }
+    }
+
+    #[test]
+    fn other_spellings_have_the_same_ticks() {
+        for (calendar, plain) in [
+            ("0/15 * * * *", "*/15 * * * *"),
+            ("5/10 * * * *", "5-59/10 * * * *"),
+            ("0 0/1 1/1 * ?", "0 * * * *"),
+            ("*/60 */24 * * *", "0 0 * * *"),
+            ("50-5 22-2 * * *", "0-5,50-59 0-2,22,23 * * *"),
+            ("0 21-4/2 * * *", "0 21,23,1,3 * * *"),
+            ("0 0 30-2 NOV-feb *", "0 0 30,31,1,2 11,12,1,2 *"),
+            ("0 0 ? * SAT-SUN", "0 0 * * 0,6"),
+            ("0 0 * * fri-mon", "0 0 * * 5,6,0,1"),
+            ("0 0 * * FRI-TUE/2", "0 0 * * 5,0,2"),
+            ("0 0 * * 7-2", "0 0 * * 0-2"),
+            ("0 0 * * 0-7", "0 0 * * *"),
+            ("0 0 * * 1/2", "0 0 * * 1,3,5"),
+            ("0 0 * April,july Monday-Wednesday", "0 0 * 4,7 1-3"),
+            ("@EVERY 1h", "@every 1h"),
+        ] {
+            // The clocks change on the next day.
+            let from = ms("2026-10-24T00:00:00Z");
+            let ticks = |text| Calendar::read(text, "Europe/Berlin").unwrap().ticks_after(from, 100);
+            assert_eq!(ticks(calendar), ticks(plain), "{calendar}");
+        }
     }
 
     #[test]
@@ -543,25 +689,39 @@ mod tests {
         check("0 24 * * *", "field 2, the hour (0 to 23), is `24`: 24 is not between 0 and 23");
         check("0 MON * * *", "field 2, the hour (0 to 23), is `MON`: `MON` is not a number");
         check("0 0 0 * *", "field 3, the day of the month (1 to 31), is `0`: 0 is not between 1 and 31");
-        check("0 0 L * *", "field 3, the day of the month (1 to 31), is `L`: `L` is not a number");
-        check("0 0 ? * *", "field 3, the day of the month (1 to 31), is `?`: cron(8) has no `?`: write `*`");
         let name = "is neither a number nor a name such as";
         check("0 0 * May5 *", &format!("field 4, the month (1 to 12), is `May5`: `May5` {name} JAN or FEB"));
         check(
-            "0 0 * * monday",
-            &format!("field 5, the day of the week (0 to 7), is `monday`: `monday` {name} SUN or MON"),
+            "0 0 * * montag",
+            &format!("field 5, the day of the week (0 to 7), is `montag`: `montag` {name} SUN or MON"),
         );
         check("0 0 * * 8", "field 5, the day of the week (0 to 7), is `8`: 8 is not between 0 and 7");
-        check("0 0 * * 5#2", "field 5, the day of the week (0 to 7), is `5#2`: cron(8) has no `#`");
         check("1,,2 * * * *", "field 1, the minute (0 to 59), is `1,,2`: a value is missing");
-        check("50-5 * * * *", "field 1, the minute (0 to 59), is `50-5`: the range goes back: write `50-59,0-5`");
-        check("0 0 * 12-1 *", "field 4, the month (1 to 12), is `12-1`: the range goes back: write `12,1`");
-        let sunday = "the range goes back: Sunday at its end is 7, so write `5-7`";
-        check("0 0 * * fri-sun", &format!("field 5, the day of the week (0 to 7), is `fri-sun`: {sunday}"));
-        check("0 0 * * 6-1", "field 5, the day of the week (0 to 7), is `6-1`: the range goes back: write `6,0-1`");
         check("*/0 * * * *", "field 1, the minute (0 to 59), is `*/0`: a step must be at least 1");
-        check("*/90 * * * *", "field 1, the minute (0 to 59), is `*/90`: a step of 90 is too large for this field");
-        check("5/15 * * * *", "field 1, the minute (0 to 59), is `5/15`: a step needs a range: write `5-59/15`");
+        let large = "a step of 90 is too large for this field: use `@every` for such an interval";
+        check("*/90 * * * *", &format!("field 1, the minute (0 to 59), is `*/90`: {large}"));
+        check(
+            "H/5 * * * *",
+            "field 1, the minute (0 to 59), is `H/5`: random values are not supported: choose a number",
+        );
+        check("0 L * * *", "field 2, the hour (0 to 23), is `L`: `L` is not a number");
+        for (day, why) in [
+            ("L-31", "write `L` for the last day, or `L-1` to `L-30` for a day before it"),
+            ("L3", "write `L` for the last day, or `L-1` to `L-30` for a day before it"),
+            ("1-5W", "`W` needs a single day: write `15W` or `LW`"),
+            ("W", "`W` needs a single day: write `15W` or `LW`"),
+            ("32W", "32 is not between 1 and 31"),
+        ] {
+            check(&format!("0 0 {day} * *"), &format!("field 3, the day of the month (1 to 31), is `{day}`: {why}"));
+        }
+        check(
+            "0 0 * * 1#6",
+            "field 5, the day of the week (0 to 7), is `1#6`: `#` must be followed by 1 to 5, or by `L`",
+        );
+        check("0 0 * * #1", "field 5, the day of the week (0 to 7), is `#1`: a value is missing");
+        for never in ["0 0 30W 2 *", "0 0 L-29 2 ?", "0 0 1 * +MON#2"] {
+            check(never, &format!("`{never}` never comes: no month has such a day"));
+        }
         check("*/ * * * *", "field 1, the minute (0 to 59), is `*/`: `` is not the number of a step");
         check("0 0 30 2 *", "`0 0 30 2 *` never comes: no month has such a day");
         check("0 0 31 2,4,6,9,11 *", "`0 0 31 2,4,6,9,11 *` never comes: no month has such a day");
