@@ -554,6 +554,12 @@ pub(crate) fn conflict(current: Option<v1::Record>) -> v1::Error {
     v1::Error { current, ..error("CONFLICT", message, Kind::Change) }
 }
 
+/// The call had a conflict earlier, but the key that it found was not kept.
+pub(crate) fn conflict_not_retained() -> v1::Error {
+    let why = "the key was not as expected when this request was first sent: read it again";
+    error("CONFLICT", why.to_owned(), Kind::Change)
+}
+
 /// The call was carried out earlier, but its answer was not kept.
 pub(crate) fn not_retained() -> v1::Error {
     let why = "this call was carried out before, but its answer was not kept: it was too large, or memory was short";

@@ -77,6 +77,22 @@ async fn a_conflict_in_a_transaction_returns_the_current_key() {
 }
 
 #[tokio::test]
+async fn the_retry_of_a_conflict_with_a_large_key_is_a_conflict() {
+    use v1::expect::Fact;
+    let fixture = Fixture::start().await;
+    let mut kv = Caller::new(fixture.channel().await);
+    kv.call(put("long", &"x".repeat(100_000))).await.unwrap();
+    for (id, fact) in [(1, Fact::Absent(true)), (2, Fact::AnyRevision(v1::Revisions { revisions: vec![77, 78] }))] {
+        let put =
+            v1::PutRequest { expect: Some(v1::Expect { fact: Some(fact) }), request: uuid(id), ..put("long", "") };
+        for _ in 0..2 {
+            let conflict = error(&kv.call(put.clone()).await.unwrap_err());
+            assert_eq!((conflict.code.as_str(), conflict.outcome()), ("CONFLICT", v1::Outcome::NotApplied));
+        }
+    }
+}
+
+#[tokio::test]
 async fn keys() {
     let fixture = Fixture::start().await;
     let mut kv = Caller::new(fixture.channel().await);

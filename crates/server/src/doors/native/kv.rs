@@ -80,10 +80,8 @@ pub(crate) fn put(context: &Context, caller: &Caller, request: &v1::PutRequest) 
     };
     let expected = expected(request.expect.as_ref())?.map(|fact| (put.key.clone(), fact));
     txn.then.push(Op::Put(put));
-    if let Some((key, fact)) = expected {
-        expect(&mut txn, key, fact);
-    }
-    Ok(Plan::Ready(Request::Write(txn), Finish::Change(Aside::Nothing)))
+    let aside = expected.map_or(Aside::Nothing, |(key, fact)| expect(&mut txn, key, fact));
+    Ok(Plan::Ready(Request::Write(txn), Finish::Change(aside)))
 }
 
 pub(super) fn put_op(namespace: NamespaceId, request: &v1::PutRequest) -> Result<Put, Refused> {
@@ -112,15 +110,17 @@ fn expected(expect: Option<&v1::Expect>) -> Result<Option<&v1::expect::Fact>, Re
 
 /// Makes the only operation of a transaction conditional. If the expectation fails, the transaction
 /// reads the key instead.
-fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) {
+fn expect(txn: &mut Txn, key: Key, fact: &v1::expect::Fact) -> Aside {
     txn.compares = expectations(&key, fact);
     txn.otherwise = vec![Op::Range(Range::of(Span::one(key)))];
     // A transaction needs all its compares to be true, but here one of them is enough. So negate
     // them and swap the branches.
-    if txn.compares.len() > 1 {
+    let is_negated = txn.compares.len() > 1;
+    if is_negated {
         txn.compares.iter_mut().for_each(|compare| compare.relation = Relation::NotEqual);
         std::mem::swap(&mut txn.then, &mut txn.otherwise);
     }
+    Aside::Expectation { is_negated }
 }
 
 /// Compares. The expectation is met if at least one of them is true.
@@ -179,10 +179,8 @@ pub(crate) fn delete(context: &Context, caller: &Caller, request: &v1::DeleteReq
     };
     let expected = expected(request.expect.as_ref())?.map(|fact| (delete.span.start.clone(), fact));
     txn.then.push(Op::Delete(delete));
-    if let Some((key, fact)) = expected {
-        expect(&mut txn, key, fact);
-    }
-    Ok(Plan::Ready(Request::Write(txn), Finish::Change(Aside::Nothing)))
+    let aside = expected.map_or(Aside::Nothing, |(key, fact)| expect(&mut txn, key, fact));
+    Ok(Plan::Ready(Request::Write(txn), Finish::Change(aside)))
 }
 
 pub(super) fn delete_op(namespace: NamespaceId, request: &v1::DeleteRequest) -> Result<Delete, Refused> {

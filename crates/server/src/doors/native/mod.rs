@@ -73,6 +73,11 @@ pub(crate) enum Aside {
     Session(NamespaceId, SessionId),
     /// The next ticks of the new schedule.
     Ticks(Box<[u64]>),
+    /// The change of a key has an expectation. If its compares are negated, they succeed when it is
+    /// not met.
+    Expectation {
+        is_negated: bool,
+    },
 }
 
 impl Aside {
@@ -360,7 +365,12 @@ impl Finish {
             }
         };
         if let [OpReply::ResultNotRetained] = result.results[..] {
-            return Err(Box::new(refusals::not_retained()));
+            return Err(Box::new(match self {
+                Self::Change(Aside::Expectation { is_negated }) if result.succeeded == is_negated => {
+                    refusals::conflict_not_retained()
+                }
+                _ => refusals::not_retained(),
+            }));
         }
         let aside = match self {
             Self::Txn(steps) => {
