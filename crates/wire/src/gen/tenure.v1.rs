@@ -1340,7 +1340,7 @@ pub struct Error {
     >,
     /// CONFLICT: the current key, so that the caller can merge without another read; absent if
     /// the key does not exist. In the status of a gRPC call, a long value is left out and
-    /// `size` is set.
+    /// `size` is set. A retry under the same request id may lack a long value, or the whole key.
     #[prost(message, optional, tag = "7")]
     pub current: ::core::option::Option<Record>,
 }
@@ -1465,7 +1465,8 @@ pub struct IdempotencyBeginRequest {
     #[prost(uint64, optional, tag = "5")]
     pub attempt_ttl_ms: ::core::option::Option<u64>,
     /// How long the result is stored, from its completion: 60,000 to 3,155,760,000,000 (100
-    /// years). Absent: 30 days.
+    /// years). Absent: 30 days. A later call that sets a longer time extends the record, even if
+    /// it gets IN_FLIGHT, NEEDS_RECONCILE or RESULT_NOT_RETAINED. No call can shorten it.
     #[prost(uint64, optional, tag = "6")]
     pub retention_ms: ::core::option::Option<u64>,
     /// If another caller does the work, wait up to this long for the result, at most
@@ -1482,6 +1483,7 @@ pub struct IdempotencyBeginRequest {
     pub waiter: ::prost::alloc::string::String,
     /// How long the key is remembered in total, from its completion, if that is longer than the
     /// result is stored. After that time callers get RESULT_NOT_RETAINED. At most 100 years.
+    /// A later call can extend it, like `retention_ms`.
     #[prost(uint64, tag = "10")]
     pub key_retention_ms: u64,
     /// Shown in lists: what the request is or who sent it, such as `POST /orders`. At most 256
@@ -2023,6 +2025,8 @@ pub mod expect {
         /// True: the key does not exist. False: it exists.
         #[prost(bool, tag = "1")]
         Absent(bool),
+        /// A key that is deleted and created again starts at version 1 again. If that can happen,
+        /// use `mod_revision`, which never repeats.
         #[prost(uint64, tag = "2")]
         Version(u64),
         #[prost(uint64, tag = "3")]
@@ -4492,18 +4496,24 @@ pub struct SchedulePutRequest {
     /// range `1-5`, steps `*/15` or `10-40/10`, or a list of these with commas. If both day
     /// fields are given, one match is enough; if one of them begins with `*`, both must match.
     ///
+    /// These extensions work too, in lists and in any case: `?` for `*`, steps without an end
+    /// (`5/10`), and ranges that wrap around (`22-2`, `FRI-MON`). Day of the month: `L` (the
+    /// last), `L-3` (three days earlier), `15W` (the nearest day from Monday to Friday in the
+    /// same month) and `LW`. Day of the week: `MON#2` (the second Monday), `FRIL` or `5L` (the
+    /// last Friday), and `+FRI` (both day fields must match). Monday is 1, unlike in Quartz.
+    ///
     /// Or `@hourly`, `@daily` (`@midnight`), `@weekly`, `@monthly` or `@yearly` (`@annually`).
     /// Or `@every 90s`, with whole numbers of `s`, `m`, `h` and `d`, from one second to 366
     /// days, counted from the put or resume.
     ///
-    /// Extensions such as `L`, `W`, `#`, `?` or seconds are INVALID, and so is a calendar that
-    /// never matches, such as 30 February.
+    /// Fields for seconds or years are INVALID, and so is a calendar that never matches, such as
+    /// 30 February.
     #[prost(string, tag = "2")]
     pub calendar: ::prost::alloc::string::String,
     /// An IANA name such as `Europe/Berlin`. Empty: UTC. When clocks change for summer or
     /// winter, a job with fixed hours still runs once: right after the change if its time was
     /// skipped, and only the first time if its time is repeated. A calendar whose minute or
-    /// hour begins with `*` follows the clock.
+    /// hour begins with `*` or `0/` follows the clock.
     #[prost(string, tag = "3")]
     pub time_zone: ::prost::alloc::string::String,
     /// The queue for the jobs. It is created if necessary.
@@ -5765,7 +5775,8 @@ pub mod check {
         /// may have done it.
         #[prost(message, tag = "4")]
         NotDone(super::IdempotencyKey),
-        /// This is the newest delivery of its job, and the job is still being worked on.
+        /// This is the newest delivery of its job, and it can still acknowledge the job, even if
+        /// its visibility has ended.
         #[prost(message, tag = "5")]
         ReceiptValid(super::ReceiptRef),
         /// This is the newest attempt of an idempotency record, and it has not ended.
