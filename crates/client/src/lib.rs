@@ -62,6 +62,7 @@ mod idempotent;
 mod kv;
 pub mod lease;
 mod lock;
+mod once_key;
 mod outage;
 mod pipeline;
 mod queue;
@@ -98,6 +99,7 @@ pub use idempotent::{
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use lease::{LeaseState, LeaseTiming, LostReason};
 pub use lock::{Acquire, LockGuard};
+pub use once_key::check_once_key;
 pub use queue::{Delivery, Failed, NewJob, Queue, Receive};
 pub use record::Record;
 pub use registry::{

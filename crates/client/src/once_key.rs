@@ -1,0 +1,87 @@
+//! Keys of work that runs once, and the mistakes that programs make when they build them.
+//!
+//! A key that contains a missing value is the same for all work, so only the first job runs. A key
+//! that contains an address or the order of a set differs in each process, so the work runs again.
+//! Neither fails by itself, so such keys are refused before they are sent. All clients share the
+//! rule, and test it with `once_keys` in `tests/conformance/idempotency.json`.
+
+use crate::error::Error;
+
+/// Checks that a key was not made by mistake: from a missing value, a printed object or set, or a
+/// template that was not filled in.
+///
+/// [`Idempotent::begin`](crate::Idempotent::begin) does not call this, because it also serves ids
+/// that other systems have chosen.
+///
+/// # Errors
+/// [`Error::Invalid`], which says what is likely wrong.
+pub fn check_once_key(key: &str) -> Result<(), Error> {
+    mistake_in(key).map_or(Ok(()), |why| Err(Error::Invalid(why)))
+}
+
+fn mistake_in(key: &str) -> Option<String> {
+    if key.trim().is_empty() {
+        return Some("the key is empty: is a variable not set?".to_owned());
+    }
+    let mut fields = key.split(',').filter_map(|field| field.split_once('='));
+    // Base64 can also end with `=`.
+    let is_name = |name: &str| name.chars().all(|c| c.is_ascii_lowercase() || "_-. ".contains(c));
+    if let Some((name, _)) = fields.find(|(name, value)| value.trim().is_empty() && is_name(name)) {
+        return Some(format!("the field `{}` of the key has no value: is a variable not set?", name.trim()));
+    }
+    let refuse = |what: &str, advice: &str| Some(format!("the key `{key}` contains {what}: {advice}"));
+    let contains = |parts: &[&'static str]| parts.iter().copied().find(|part| key.contains(part));
+    let words: Vec<&str> =
+        key.split(|c: char| c.is_ascii() && !c.is_ascii_alphanumeric()).filter(|word| !word.is_empty()).collect();
+
+    // A migration may be called `email-not-null`.
+    let is_missing = |(before, word): &(&&str, &&str)| {
+        matches!(**word, "undefined" | "None" | "NaN") || **word == "null" && **before != "not"
+    };
+    let missing = [""].iter().chain(&words).zip(&words).find(is_missing).map(|(_, word)| *word);
+    if let Some(missing) = missing.or_else(|| contains(&["<nil>", "%!"])) {
+        return refuse(&format!("`{missing}`"), "a value is probably missing, so other work would get the same key");
+    }
+    let is_address = |word: &&str| {
+        let digits = word.strip_prefix("0x").unwrap_or_default();
+        (10..=12).contains(&digits.len()) && digits.bytes().all(|b| b.is_ascii_hexdigit())
+    };
+    if contains(&["[object ", " at 0x"]).is_some() || words.iter().any(is_address) {
+        return refuse("a printed object or its address", "use the object's id instead");
+    }
+    let is_variable = key.strip_prefix('$').is_some_and(|name| name.starts_with(|c: char| c.is_ascii_alphabetic()));
+    if is_variable || contains(&["${", "$(", "{{"]).is_some() {
+        return refuse("a variable that was not expanded", "check the quotes or the template");
+    }
+    let mut braces = key.split('{').skip(1).filter_map(|rest| Some(rest.split_once('}')?.0));
+    if braces.any(|inside| inside.contains(", ") && !inside.contains(':')) {
+        return refuse("a printed set, whose order can change between runs", "sort the items and join them");
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_refusal_names_the_likely_mistake() {
+        for (key, mistake) in [
+            (" ", "is empty"),
+            ("type=mail,user=", "`user` of the key has no value"),
+            ("mail-undefined", "`undefined`"),
+            ("null", "`null`"),
+            ("user=%!s(<nil>)", "`<nil>`"),
+            ("mail-[object Object]", "printed object"),
+            ("mail-0xc000012345", "its address"),
+            ("$ORDER", "not expanded"),
+            ("mail-{1, 2}", "printed set"),
+        ] {
+            let why = check_once_key(key).unwrap_err().to_string();
+            assert!(why.contains(mistake), "{key}: {why}");
+        }
+        for key in ["42", "email-not-null", "annulled", "YWJjZA==", "{a: 1, b: 2}", "price=$5", "0xdeadbeef"] {
+            assert!(check_once_key(key).is_ok(), "{key}");
+        }
+    }
+}
