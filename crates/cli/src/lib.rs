@@ -39,6 +39,7 @@ mod simulate;
 mod snapshot;
 mod status;
 mod supervise;
+mod temp_data;
 mod tour;
 mod waiting;
 mod watch;
@@ -113,7 +114,7 @@ enum Command {
     #[command(subcommand)]
     Guard(guard::GuardCommand),
     /// Start the server in the foreground
-    Serve(Box<serve::ServeArgs>),
+    Serve(Box<serve::ServeCommand>),
     /// Start the server with the flags of etcd
     #[command(disable_help_flag = true, disable_version_flag = true)]
     Etcd {
@@ -289,7 +290,7 @@ fn command_line() -> clap::Command {
 fn command_line_for(all: &[OsString]) -> clap::Command {
     // `Cli::command` builds all commands, which would take a fifth of the start of a member.
     let cli = match all.get(1).is_some_and(|word| word == "serve") {
-        true => clap::Command::new("tenure").subcommand(serve::ServeArgs::augment_args(clap::Command::new("serve"))),
+        true => clap::Command::new("tenure").subcommand(serve::ServeCommand::augment_args(clap::Command::new("serve"))),
         false => Cli::command(),
     };
     let is_named = |command: &&clap::Command| {

@@ -2,11 +2,14 @@
 //!
 //! A flag wins over a variable, a variable over the settings file, and the file over the default.
 //! The file is TOML. Its keys are the long flags, and an unknown key is an error.
+//!
+//! With `--dev`, the data is in a temporary directory, and the server never belongs to a cluster.
 
 use crate::answers::line;
 use crate::common::{Done, Failure, duration, exit, quoted};
 use crate::connection;
 use crate::signals::{are_handled, on_signals};
+use crate::temp_data::TempData;
 use crate::zero::ZeroIsAValue;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _, FromArgMatches as _};
@@ -18,16 +21,36 @@ use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::{self as unix, UnixDatagram};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
+use std::sync::OnceLock;
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tenure_client::units::bytes;
 use tenure_replica::OpenError;
 use tenure_server::{Config, FolderError, FrontConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
-use tokio::signal::unix::SignalKind;
+use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
 use tracing_subscriber::fmt::format::{DefaultFields, Writer};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct ServeCommand {
+    /// Start an empty server for tests, print its address, and delete its data when it stops
+    ///
+    /// The data is in a temporary directory. When the server is ready, it prints HOST:PORT on
+    /// standard output; `--listen 127.0.0.1:0` chooses a free port. TENURE_CONFIG, TENURE_DATA_DIR,
+    /// TENURE_CLUSTER and TENURE_JOIN are ignored.
+    #[arg(long)]
+    dev: bool,
+    /// Stop when standard input is closed, so that the server ends with the program that started it
+    #[arg(long)]
+    stop_on_eof: bool,
+    #[command(flatten)]
+    settings: ServeArgs,
+}
+
+/// The settings that could give a `--dev` server the data of a real one.
+const NOT_WITH_DEV: [&str; 4] = ["config", "data_dir", "cluster", "join"];
 
 #[derive(Clone, Debug, clap::Args)]
 pub(crate) struct ServeArgs {
@@ -259,6 +282,14 @@ pub(crate) struct ServeArgs {
 /// `None` without a file.
 pub(crate) fn with_file(all: &[OsString], matches: &ArgMatches) -> Result<Option<Vec<OsString>>, Failure> {
     let Some(("serve", serve)) = matches.subcommand() else { return Ok(None) };
+    if serve.get_flag("dev") {
+        // clap's own check for conflicts would refuse the variables too.
+        let Some(id) = NOT_WITH_DEV.iter().find(|id| serve.value_source(id) == Some(ValueSource::CommandLine)) else {
+            return Ok(None);
+        };
+        let why = format!("--dev cannot be used with --{}", id.replace('_', "-"));
+        return Err(Failure::usage(why).hint("--dev starts a single, empty server; remove it to keep the data"));
+    }
     let Some(path) = serve.get_one::<PathBuf>("config") else { return Ok(None) };
     let wrong = |why: String| Failure::usage(format!("{}: {why}", path.display()));
     let text = std::fs::read_to_string(path).map_err(|e| wrong(e.to_string()))?;
@@ -345,13 +376,48 @@ pub(crate) fn prepare_system() -> Result<(), Failure> {
     // If the system refuses, the server works with the old limit.
     let maximum = getrlimit(Resource::Nofile).maximum;
     let _ = setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum });
-    end_in_time()
+    let signals = [Signal::TERM, Signal::INT];
+    are_handled(&signals);
+    on_signals(&signals, stop_on_signal)
 }
 
 /// Runs until a signal or a fault.
-pub(crate) fn run(args: ServeArgs) -> Done {
+pub(crate) fn run(command: ServeCommand) -> Done {
+    let args = command.settings;
     prepare_process(&args)?;
-    run_prepared(config(args.clone())?, &args)
+    if command.stop_on_eof {
+        std::thread::Builder::new().name("stdin".to_owned()).spawn(|| {
+            // Input that cannot be read counts as closed.
+            let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
+            stop_member("standard input was closed");
+        })?;
+    }
+    if command.dev { run_dev(&args) } else { run_prepared(config(args.clone())?, &args) }
+}
+
+fn run_dev(args: &ServeArgs) -> Done {
+    let data = temp_data()?;
+    let config =
+        Config { data_dir: data.path(), cluster: Vec::new(), join: None, fsync: false, ..config(args.clone())? };
+    let args = ServeArgs { data_dir: data.path(), ..args.clone() };
+    run_member(config, async |server: &Server| {
+        server.ready().await;
+        // The caller may have closed the pipe.
+        let _ = writeln!(std::io::stdout(), "{}", reachable(server.address()));
+        greet(server, &args).await;
+    })
+}
+
+/// A data directory that is deleted however the member stops.
+pub(crate) fn temp_data() -> Result<TempData, Failure> {
+    let signals: Vec<Signal> =
+        crate::supervise::to_catch().filter(|it| [Signal::HUP, Signal::QUIT].contains(it)).collect();
+    are_handled(&signals);
+    on_signals(&signals, stop_on_signal)?;
+    TempData::create().map_err(|error| {
+        let why = format!("cannot create a directory in {}: {error}", std::env::temp_dir().display());
+        Failure::new(exit::FAILURE, why).hint("set TMPDIR to a directory that this user can write to")
+    })
 }
 
 /// The same after [`prepare_process`].
@@ -374,11 +440,9 @@ pub(crate) fn runtime() -> std::io::Result<tokio::runtime::Runtime> {
 pub(crate) fn run_member(config: Config, greet: impl AsyncFnOnce(&Server)) -> Done {
     let runtime = runtime()?;
     let ended = runtime.block_on(async {
-        // This comes first, because a ready server may be stopped immediately.
-        let mut terminate = tokio::signal::unix::signal(SignalKind::terminate())?;
         let server = tokio::select! {
             server = Server::start(config) => server.map_err(start_failure)?,
-            _ = terminate.recv() => return Ok(ExitCode::SUCCESS),
+            () = STOP.notified() => return Ok(ExitCode::SUCCESS),
         };
         // The member is loaded and listens. Do not wait for a majority here: systemd would then
         // never finish starting the first member of a new cluster.
@@ -389,8 +453,7 @@ pub(crate) fn run_member(config: Config, greet: impl AsyncFnOnce(&Server)) -> Do
         };
         tokio::select! {
             () = greeted => {}
-            _ = terminate.recv() => tracing::info!("SIGTERM: stopping"),
-            _ = tokio::signal::ctrl_c() => tracing::info!("interrupted: stopping"),
+            () = STOP.notified() => tracing::info!("{}: stopping", STOP_REASON.get().unwrap_or(&"")),
             fault = server.wait() => {
                 tracing::error!("stopped: {fault}");
                 return Ok(ExitCode::from(exit::FAILURE));
@@ -422,18 +485,28 @@ fn notify_systemd(state: &str) {
 /// seconds.
 const STOP_LIMIT: Duration = Duration::from_secs(9);
 
-/// Ends the process some time after a signal, even if all its other threads are stuck. No
-/// acknowledged write is lost, as after `kill -9`.
-fn end_in_time() -> Result<(), Failure> {
-    const SIGNALS: [Signal; 2] = [Signal::TERM, Signal::INT];
-    are_handled(&SIGNALS);
-    on_signals(&SIGNALS, |_| {
-        std::thread::sleep(STOP_LIMIT);
-        // Writing to standard error may block.
-        std::thread::spawn(|| tracing::error!("the stop took too long: ending at once"));
-        std::thread::sleep(Duration::from_millis(100));
-        std::process::exit(exit::FAILURE.into());
-    })
+/// Stops the member of this process. It remembers a request that comes before the member starts.
+static STOP: Notify = Notify::const_new();
+static STOP_REASON: OnceLock<&str> = OnceLock::new();
+
+fn stop_on_signal(signal: Signal) {
+    stop_member(match signal {
+        Signal::TERM => "SIGTERM",
+        Signal::HUP => "SIGHUP",
+        _ => "interrupted",
+    });
+}
+
+/// Asks the member to stop, and ends the process some time later, even if all its other threads are
+/// stuck. No acknowledged write is lost, as after `kill -9`.
+fn stop_member(reason: &'static str) {
+    STOP_REASON.get_or_init(|| reason);
+    STOP.notify_one();
+    std::thread::sleep(STOP_LIMIT);
+    // Writing to standard error may block.
+    std::thread::spawn(|| tracing::error!("the stop took too long: ending at once"));
+    std::thread::sleep(Duration::from_millis(100));
+    std::process::exit(exit::FAILURE.into());
 }
 
 /// The settings of a member. Most of them have the name of their flag.

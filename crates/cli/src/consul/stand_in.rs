@@ -206,8 +206,8 @@ fn start(mut settings: Settings) -> Done {
         return crate::block_on(agent::run(&Common::of_variables()?, args));
     }
     // As in Consul, `-dev` keeps nothing.
-    let scratch = std::env::temp_dir().join(format!("tenure-dev-{}", std::process::id()));
-    let folder = settings.take("data_dir").or(is_dev.then(|| scratch.display().to_string()));
+    let temp_data = is_dev.then(serve::temp_data).transpose()?;
+    let folder = settings.take("data_dir").or(temp_data.as_ref().map(|data| data.path().display().to_string()));
     let folder = folder.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
     // Tenure's own port can do much more, so it stays on this machine.
     let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
@@ -227,11 +227,7 @@ fn start(mut settings: Settings) -> Done {
     )?;
     settings.take("bootstrap");
     settings.ignored().iter().for_each(|note| tracing::warn!("{note}"));
-    let ended = serve::run_prepared(config, &args);
-    if is_dev {
-        let _ = std::fs::remove_dir_all(scratch);
-    }
-    ended
+    serve::run_prepared(config, &args)
 }
 
 /// Refuses to start without the data or the other servers that the configuration implies.

@@ -459,7 +459,7 @@ fn prepare() -> Result<(), Failure> {
 
 /// The signals in [`CAUGHT`], without HUP if this program was started to ignore it. Under nohup(1),
 /// neither this program nor the command ends with the terminal.
-fn to_catch() -> impl Iterator<Item = Signal> {
+pub(crate) fn to_catch() -> impl Iterator<Item = Signal> {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     let ignores_hangup = ignored.is_some_and(|signals| signals & 1 != 0);

@@ -1,12 +1,20 @@
-//! The start of a server: its first log lines, the permissions of its files, and many connections
-//! at once.
+//! The start of a server: its first log lines, the permissions of its files, many connections at
+//! once, and `--dev`.
 
 use std::fs;
-use std::net::TcpStream;
+use std::io::{BufRead as _, BufReader};
+use std::net::{TcpListener, TcpStream};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::Command;
+use std::path::Path;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
-use crate::common::{COMMAND_TIMEOUT, LIMIT, Server, TENURE, free_address, isolated, json, ok, refused, run, wait_for};
+use rustix::process::{Pid, Signal, kill_process};
+
+use crate::common::{
+    COMMAND_TIMEOUT, LIMIT, Server, TENURE, assert_fast, ended, free_address, hearing, http, isolated, json, ok,
+    refused, run, wait_for,
+};
 
 #[test]
 fn the_first_lines_say_what_it_is_and_where() {
@@ -54,7 +62,7 @@ fn a_folder_that_others_could_read_is_closed() {
     let mut server = Server::start_in(folder, data, &[]);
     // A running server may rename a file while it is listed.
     server.kill();
-    let rights = |path: &std::path::Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
+    let rights = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
     assert_eq!(rights(&server.data), 0o700);
     for entry in fs::read_dir(&server.data).unwrap() {
         assert_eq!(rights(&entry.unwrap().path()), 0o600);
@@ -134,4 +142,92 @@ fn the_first_of_three_members_is_ready_without_the_others() {
     TcpStream::connect(&listen).unwrap();
     first.stop();
     assert_eq!(next_state(), "STOPPING=1");
+}
+
+/// A `tenure serve --dev` whose temporary directory is below `temp`.
+struct DevServer {
+    process: Child,
+    address: String,
+}
+
+impl DevServer {
+    fn start(temp: &Path, variables: &[(&str, &str)]) -> Self {
+        let mut command = hearing();
+        command.args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]).current_dir(temp);
+        command.env("TMPDIR", temp).envs(variables.iter().copied());
+        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::null()).spawn().unwrap();
+        let mut line = String::new();
+        BufReader::new(process.stdout.as_mut().unwrap()).read_line(&mut line).unwrap();
+        Self { process, address: line.strip_suffix('\n').expect("it prints its address").to_owned() }
+    }
+
+    /// Sends the signal, or closes standard input. Returns the exit code.
+    fn stop(mut self, signal: Option<Signal>) -> Option<i32> {
+        match signal {
+            Some(signal) => kill_process(Pid::from_child(&self.process), signal).unwrap(),
+            None => drop(self.process.stdin.take()),
+        }
+        wait_for("the server to stop", || self.process.try_wait().unwrap().is_some());
+        let output = self.process.wait_with_output().unwrap();
+        assert_eq!(String::from_utf8_lossy(&output.stdout), "", "the address is its only output");
+        output.status.code()
+    }
+}
+
+fn entries(directory: &Path) -> usize {
+    fs::read_dir(directory).unwrap().count()
+}
+
+#[test]
+fn a_dev_server_is_empty_and_leaves_nothing_behind() {
+    let temp = tempfile::tempdir().unwrap();
+    for signal in [None, Some(Signal::TERM), Some(Signal::INT), Some(Signal::HUP), Some(Signal::QUIT)] {
+        let began = Instant::now();
+        let server = DevServer::start(temp.path(), &[]);
+        assert_fast("the start", began.elapsed(), Duration::from_millis(200));
+        assert_eq!(http(&server.address, "GET", "/readyz", "", b"").unwrap().status, 200);
+        ok(&server.address, &["put", "greeting", "hello", "--if-version", "0"]);
+        assert_eq!(entries(temp.path()), 1);
+        assert_eq!((server.stop(signal), entries(temp.path())), (Some(0), 0), "{signal:?}");
+    }
+}
+
+#[test]
+fn a_dev_server_deletes_only_the_data_of_killed_ones() {
+    let temp = tempfile::tempdir().unwrap();
+    fs::create_dir_all(temp.path().join("tenure-dev-mine/data")).unwrap();
+    let running = DevServer::start(temp.path(), &[]);
+    DevServer::start(temp.path(), &[]).stop(Some(Signal::KILL));
+    assert_eq!(entries(temp.path()), 3);
+    DevServer::start(temp.path(), &[]).stop(None);
+    assert_eq!(entries(temp.path()), 2);
+    ok(&running.address, &["put", "greeting", "hello"]);
+    running.stop(None);
+    assert!(temp.path().join("tenure-dev-mine/data").exists());
+}
+
+#[test]
+fn a_dev_server_never_uses_real_data() {
+    let temp = tempfile::tempdir().unwrap();
+    let settings = [
+        ("TENURE_DATA_DIR", "--data-dir", "real"),
+        ("TENURE_CONFIG", "--config", "missing.toml"),
+        ("TENURE_CLUSTER", "--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2"),
+        ("TENURE_JOIN", "--join", "token"),
+    ];
+    for (variable, flag, value) in settings {
+        assert_eq!(DevServer::start(temp.path(), &[(variable, value)]).stop(None), Some(0), "{variable}");
+        let (code, text) = ended(Command::new(TENURE).args(["serve", "--dev", flag, value]).current_dir(temp.path()));
+        assert!(code == 64 && text.contains(&format!("--dev cannot be used with {flag}")), "{code}: {text}");
+    }
+    assert_eq!(entries(temp.path()), 0);
+}
+
+#[test]
+fn a_dev_server_that_cannot_start_leaves_nothing_behind() {
+    let (temp, taken) = (tempfile::tempdir().unwrap(), TcpListener::bind("127.0.0.1:0").unwrap());
+    let address = taken.local_addr().unwrap().to_string();
+    let (code, text) =
+        ended(Command::new(TENURE).args(["serve", "--dev", "--listen", &address]).env("TMPDIR", temp.path()));
+    assert_eq!((code, entries(temp.path())), (1, 0), "{text}");
 }
