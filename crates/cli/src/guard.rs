@@ -8,10 +8,11 @@ use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Args, Subcommand, ValueEnum};
-use tenure_guard::files::{self, Problem};
+use tenure_guard::files::{self, Problem, Refusal};
 use tenure_guard::{Pack, Token};
 
 use crate::common::{self, Done, Failure, exit};
+use crate::supervise::Grant;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum GuardCommand {
@@ -50,11 +51,14 @@ See docs/guards-objects.md for details.")]
 pub(crate) struct FileArgs {
     /// The file, on a disk of this machine
     path: PathBuf,
-    /// The fencing token of your lock
+    /// The fencing token, such as $TENURE_JOB_TOKEN [default: the token of your lock]
     #[arg(long, env = "TENURE_TOKEN", hide_env_values = true)]
-    token: u64,
-    /// Issuer of the token, as `tenure status` shows it; required if it was set for this file
-    /// before
+    token: Option<u64>,
+    /// Issuer of the token, as `tenure status` shows it. From then on, the file refuses tokens of
+    /// other issuers
+    ///
+    /// Once the file has an issuer, the default is the issuer of the lock, job or other grant that
+    /// the token belongs to.
     #[arg(long, value_name = "HEX")]
     issuer: Option<String>,
     /// Write nothing; only refuse all older tokens from now on
@@ -89,22 +93,48 @@ pub(crate) fn run(command: GuardCommand) -> Done {
     Ok(ExitCode::SUCCESS)
 }
 
+/// The tokens of the commands that this one runs under: variable, value and issuer.
+fn inherited_tokens() -> impl Iterator<Item = (&'static str, u64, String)> {
+    Grant::ALL.into_iter().filter_map(|grant| {
+        let (token, issuer) = grant.variables();
+        Some((token, std::env::var(token).ok()?.parse().ok()?, std::env::var(issuer).unwrap_or_default()))
+    })
+}
+
+/// Only a lock excludes other writers, so no other token is used unless the user names it.
+fn no_token() -> Failure {
+    let flags: Vec<String> = inherited_tokens().map(|(variable, ..)| format!("--token \"${variable}\"")).collect();
+    let flags = if flags.is_empty() { "--token N".to_owned() } else { flags.join(" or ") };
+    Failure::usage("there is no fencing token, because this command does not run under a lock")
+        .hint(format!("run it under `tenure lock NAME`, or name another token with {flags}"))
+}
+
 fn write_file(args: &FileArgs) -> Done {
-    let token = Token::new(args.token);
+    let number = args.token.ok_or_else(no_token)?;
+    let token = Token::new(number);
     let token = args.issuer.as_deref().map_or(Ok(token), |issuer| token.of_issuer(issuer));
     let token =
         token.map_err(|_| Failure::usage("--issuer takes the 32 hexadecimal digits that `tenure status` shows"))?;
-    let done = if args.change_issuer {
-        files::change_issuer(&args.path, token)
-    } else if args.raise {
-        files::raise(&args.path, token)
-    } else {
-        // Read everything first, so that the file is locked only while it is written.
-        let mut content = Vec::new();
+    // Read everything first, so that the file is locked only while it is written.
+    let mut content = Vec::new();
+    if !args.change_issuer && !args.raise {
         let read = std::io::stdin().lock().read_to_end(&mut content);
         read.map_err(|error| Failure::new(exit::FAILURE, format!("standard input: {error}")))?;
-        files::write(&args.path, token, content)
+    }
+    let apply = |token| match (args.change_issuer, args.raise) {
+        (true, _) => files::change_issuer(&args.path, token),
+        (_, true) => files::raise(&args.path, token),
+        _ => files::write(&args.path, token, &content),
     };
+    // The inherited issuer is only sent to a file that has one. Storing it unasked would lock out
+    // the writers that know only the number.
+    let inherited = inherited_tokens().find(|(_, value, _)| *value == number && args.issuer.is_none());
+    let done = apply(token).or_else(|error| {
+        match (&error.problem, inherited.and_then(|(.., issuer)| token.of_issuer(&issuer).ok())) {
+            (Problem::Refused(Refusal::OtherIssuer { .. }), Some(token)) => apply(token),
+            _ => Err(error),
+        }
+    });
     done.map(|()| ExitCode::SUCCESS).map_err(|error| {
         let code = if matches!(error.problem, Problem::Refused(_)) { exit::FENCED } else { exit::FAILURE };
         Failure::new(code, error.to_string())

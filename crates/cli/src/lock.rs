@@ -441,7 +441,7 @@ impl Locked<'_> {
         let (name, held) = (guard.name(), Arc::clone(&guard));
         let mut command = supervise::Command::new(common, self.command)
             .env("TENURE_LOCK", name)
-            .token(guard.token(), guard.session().client())
+            .token(supervise::Grant::Lock, guard.token(), guard.session().client())
             .env("TENURE_SLOTS", slots(guard.slots()))
             .env("TENURE_SESSION", guard.session().id().to_string())
             .env("TENURE_DEADLINE_MS", guard.deadline().unix_ms().to_string())

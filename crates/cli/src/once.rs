@@ -56,8 +56,8 @@ must decide (`tenure once reconcile`); 12 the attempt was replaced while the com
 lease has expired; 21 it is done, and its output is no longer stored; 69 no server; 64 invalid \
 arguments; 126, 127 the command cannot be started.
 
-The command finds in its environment TENURE_KEY, TENURE_TOKEN, TENURE_ISSUER, TENURE_ATTEMPT and \
-TENURE_ENDPOINTS.
+The command finds in its environment TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
+TENURE_ONCE_ATTEMPT and TENURE_ENDPOINTS.
 
 {}", supervise::PROMISE)
 )]
@@ -400,8 +400,8 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
     let taken = output.clone();
     let command = supervise::Command::new(common, &args.command)
         .env("TENURE_KEY", attempt.effect_key())
-        .token(attempt.token(), &client)
-        .env("TENURE_ATTEMPT", attempt.number().to_string())
+        .token(supervise::Grant::Once, attempt.token(), &client)
+        .env("TENURE_ONCE_ATTEMPT", attempt.number().to_string())
         .under(move || match (standing.check(), standing.deadline()) {
             // Nothing is repeated without a decision, so the command may finish without a server.
             (Ok(()), None) => Standing::Free,

@@ -211,9 +211,9 @@ Ctrl-C takes no new jobs, and finishes the running ones. A second Ctrl-C stops a
 SIGTERM does the first, and the second after --grace. SIGHUP (the terminal was closed) stops and \
 releases them at once.
 
-The command finds in its environment TENURE_QUEUE, TENURE_JOB, TENURE_TOKEN, TENURE_ISSUER, \
-TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, TENURE_ENDPOINTS, TRACEPARENT, \
-and TENURE_HEADER_NAME for each header.")]
+The command finds in its environment TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN, \
+TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
+TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.")]
 pub(crate) struct WorkArgs {
     queue: String,
     /// Number of jobs to run at the same time
@@ -521,10 +521,13 @@ impl Run {
 
     fn command(&self, job: &Arc<Delivery>) -> supervise::Command {
         let (standing, began, timeout) = (job.clone(), BootTime::now(), self.timeout);
+        // This worker may itself be the command of a job, whose headers and trace do not apply.
+        let is_nested = std::env::var_os("TENURE_JOB").is_some();
         let command = supervise::Command::new(&self.common, &self.command)
+            .without_env(|name| name.starts_with("TENURE_HEADER_") || (is_nested && name == "TRACEPARENT"))
             .env("TENURE_QUEUE", job.queue())
             .env("TENURE_JOB", job.id())
-            .token(job.token(), &self.client)
+            .token(supervise::Grant::Job, job.token(), &self.client)
             .env("TENURE_ATTEMPT", job.attempt().to_string())
             .env("TENURE_MAX_ATTEMPTS", job.max_attempts().to_string())
             .env("TENURE_GROUP", job.group())

@@ -44,7 +44,7 @@ Exit code: the command's own, or 128 + the signal that ended it; 1 there are not
 command cannot be started.
 
 The command finds in its environment TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
-TENURE_TOKEN, TENURE_ISSUER and TENURE_ENDPOINTS.
+TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS.
 
 {}", supervise::PROMISE)
 )]
@@ -186,7 +186,7 @@ async fn run_under(
     let command = supervise::Command::new(common, &take.run)
         .env("TENURE_POOL", hold.pool())
         .env("TENURE_RESERVATION", hold.id().to_string())
-        .token(hold.token(), client)
+        .token(supervise::Grant::Reservation, hold.token(), client)
         .env("TENURE_QUANTITY", hold.quantity().to_string())
         .under(move || locked(&known).clone());
     let ended = signals.pass_on(async {

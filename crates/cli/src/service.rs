@@ -46,9 +46,9 @@ pub(crate) enum ServiceCommand {
     /// The registration is removed when the command ends or is asked to stop. Without a check, this
     /// program sends the heartbeats. If no server answers, the command still starts, and is
     /// registered as soon as one answers.
-    #[command(after_help = format!("The command finds in its environment TENURE_SERVICE, TENURE_INSTANCE, TENURE_TOKEN, \
-TENURE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if no server answered at the \
-start.\n\n{}", supervise::PROMISE))]
+    #[command(after_help = format!("The command finds in its environment TENURE_SERVICE, TENURE_INSTANCE, \
+TENURE_INSTANCE_TOKEN, TENURE_INSTANCE_ISSUER and TENURE_ENDPOINTS. Token and issuer are empty if \
+no server answered at the start.\n\n{}", supervise::PROMISE))]
     Run {
         service: String,
         /// Name of the instance [default: the name of this machine and the port]
@@ -188,10 +188,11 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
             let command = supervise::Command::new(common, &command)
                 .env("TENURE_SERVICE", &service)
                 .env("TENURE_INSTANCE", &instance);
+            let (token, issuer) = supervise::Grant::Instance.variables();
             let command = match &registered {
-                Some(registered) => command.token(registered.token(), &client),
-                // If this program runs under a lock, the variables have the token of that lock.
-                None => command.env("TENURE_TOKEN", "").env("TENURE_ISSUER", ""),
+                Some(registered) => command.token(supervise::Grant::Instance, registered.token(), &client),
+                // Otherwise it could inherit the token of an outer `service run`.
+                None => command.env(token, "").env(issuer, ""),
             };
             run_registered(common, &registry, registered, register, command, &mut signals).await
         }

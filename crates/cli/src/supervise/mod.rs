@@ -85,6 +85,32 @@ pub(crate) const PROMISE: &str = "The command and everything that it starts end 
 
 // ---- What callers use ----
 
+/// A kind of grant. Each has its own variables, so that a nested command cannot put its token next
+/// to the name of an outer grant: a newer token would let a stale lock holder pass a guard.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Grant {
+    Lock,
+    Once,
+    Job,
+    Reservation,
+    Instance,
+}
+
+impl Grant {
+    pub(crate) const ALL: [Self; 5] = [Self::Lock, Self::Once, Self::Job, Self::Reservation, Self::Instance];
+
+    /// The variables with its token and the token's issuer.
+    pub(crate) fn variables(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Lock => ("TENURE_TOKEN", "TENURE_ISSUER"),
+            Self::Once => ("TENURE_ONCE_TOKEN", "TENURE_ONCE_ISSUER"),
+            Self::Job => ("TENURE_JOB_TOKEN", "TENURE_JOB_ISSUER"),
+            Self::Reservation => ("TENURE_RESERVATION_TOKEN", "TENURE_RESERVATION_ISSUER"),
+            Self::Instance => ("TENURE_INSTANCE_TOKEN", "TENURE_INSTANCE_ISSUER"),
+        }
+    }
+}
+
 /// Whether the command may still run.
 #[derive(Clone, Debug)]
 pub(crate) enum Standing {
@@ -203,10 +229,19 @@ impl Command {
         self
     }
 
+    /// Removes variables that it would inherit.
+    pub(crate) fn without_env(mut self, is_removed: impl Fn(&str) -> bool) -> Self {
+        for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_str().is_some_and(&is_removed)) {
+            self.keeper.env_remove(name);
+        }
+        self
+    }
+
     /// Passes it the fencing token and the token's issuer, because tokens of two clusters cannot be
     /// compared. `client` is the client that got the token.
-    pub(crate) fn token(self, token: u64, client: &Client) -> Self {
-        self.env("TENURE_TOKEN", token.to_string()).env("TENURE_ISSUER", client.issuer_of_tokens())
+    pub(crate) fn token(self, grant: Grant, token: u64, client: &Client) -> Self {
+        let (token_variable, issuer_variable) = grant.variables();
+        self.env(token_variable, token.to_string()).env(issuer_variable, client.issuer_of_tokens())
     }
 
     /// Sets the function that returns whether the command may still run. It must return

@@ -28,6 +28,7 @@ mod limits;
 mod lock;
 mod members;
 mod migrate;
+mod nesting;
 mod nodes;
 mod once;
 mod peer_port;

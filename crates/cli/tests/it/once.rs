@@ -46,7 +46,7 @@ fn a_repeat_prints_the_stored_output_and_ends_with_the_stored_exit_code() {
 fn with_retry_failures_the_next_run_tries_again() {
     let server = Server::start(&[]);
     let run = |key: &str, code: u8| {
-        let script = format!("echo $TENURE_ATTEMPT $TENURE_KEY; exit {code}");
+        let script = format!("echo $TENURE_ONCE_ATTEMPT $TENURE_KEY; exit {code}");
         once(&server, key, &["--retry-failures", "--any-command"], &script)
     };
     let (failed, done, again) = (run("mail", 5), run("mail", 0), run("mail", 6));

@@ -398,7 +398,7 @@ fn a_command_starts_without_a_server_and_is_registered_later() {
     let mut server = Server::start(&[]);
     let at = server.address.clone();
     server.kill();
-    let mut run = run_job(&at, "echo \"$TENURE_INSTANCE,$TENURE_TOKEN\"; exec sleep 600");
+    let mut run = run_job(&at, "echo \"$TENURE_INSTANCE,$TENURE_INSTANCE_TOKEN\"; exec sleep 600");
     wait_for("the command", || !run.stdout().is_empty());
     assert_eq!(run.stdout(), "j,\n");
     server.start_again(&[]);

@@ -446,9 +446,11 @@ fn every_command_finds_its_token_and_who_issued_it() {
     let at = &server.address;
     ok(at, &["queue", "put", "q", "x"]);
     let issuer = json(at, &["status"])[0]["issuer_id"].as_str().unwrap().to_owned();
-    for words in COMMANDS.iter().chain([&WORKER]) {
+    let kinds = ["", "", "ONCE_", "RESERVATION_", "INSTANCE_", "JOB_"];
+    for (words, kind) in COMMANDS.iter().chain([&WORKER]).zip(kinds) {
         let run = Run::new(&server);
-        let mut supervisor = run.start(words, "echo $TENURE_TOKEN $TENURE_ISSUER > new; mv new text");
+        let script = format!("echo $TENURE_{kind}TOKEN $TENURE_{kind}ISSUER > new; mv new text");
+        let mut supervisor = run.start(words, &script);
         let text = run.await_file("text");
         supervisor.signal(Signal::TERM);
         supervisor.wait();
