@@ -59,7 +59,9 @@ arguments; 126, 127 the command cannot be started.
 The command finds in its environment TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
 TENURE_ONCE_ATTEMPT and TENURE_ENDPOINTS.
 
-{}", supervise::PROMISE)
+{}
+
+{}", supervise::BACKGROUND, supervise::PROMISE)
 )]
 pub(crate) struct OnceArgs {
     #[command(subcommand)]
@@ -407,6 +409,7 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
             (Ok(()), None) => Standing::Free,
             (check, deadline) => Standing::of(check, deadline.unwrap_or_else(BootTime::now)),
         })
+        .finishing_leftovers()
         .tap_stdout(move |bytes| locked(&taken).push(bytes));
     let ended = match signals.pass_on(command.run()).await {
         Ok(ended) => ended,

@@ -200,7 +200,7 @@ pub(crate) struct ConfigureArgs {
 }
 
 #[derive(Debug, Args)]
-#[command(after_help = "Example:
+#[command(after_help = format!("Example:
   tenure queue work mails --concurrency 4 ./send-mail.sh
 
 The exit code of the command decides: 0 acknowledges the job, 75 releases it without losing an \
@@ -213,7 +213,9 @@ releases them at once.
 
 The command finds in its environment TENURE_QUEUE, TENURE_JOB, TENURE_JOB_TOKEN, \
 TENURE_JOB_ISSUER, TENURE_ATTEMPT, TENURE_MAX_ATTEMPTS, TENURE_GROUP, TENURE_TENANT, \
-TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.")]
+TENURE_ENDPOINTS, TRACEPARENT, and TENURE_HEADER_NAME for each header.
+
+{}", supervise::BACKGROUND))]
 pub(crate) struct WorkArgs {
     queue: String,
     /// Number of jobs to run at the same time
@@ -532,6 +534,7 @@ impl Run {
             .env("TENURE_MAX_ATTEMPTS", job.max_attempts().to_string())
             .env("TENURE_GROUP", job.group())
             .env("TENURE_TENANT", job.tenant())
+            .finishing_leftovers()
             .input(job.payload())
             .with(Some(job.trace().0).filter(|trace| !trace.is_empty()), |it, trace| it.env("TRACEPARENT", trace))
             .with(job.headers(), |it, (name, value)| {

@@ -46,7 +46,9 @@ command cannot be started.
 The command finds in its environment TENURE_POOL, TENURE_RESERVATION, TENURE_QUANTITY, \
 TENURE_RESERVATION_TOKEN, TENURE_RESERVATION_ISSUER and TENURE_ENDPOINTS.
 
-{}", supervise::PROMISE)
+{}
+
+{}", supervise::BACKGROUND, supervise::PROMISE)
 )]
 pub(crate) struct ReserveArgs {
     #[command(subcommand)]
@@ -188,6 +190,7 @@ async fn run_under(
         .env("TENURE_RESERVATION", hold.id().to_string())
         .token(supervise::Grant::Reservation, hold.token(), client)
         .env("TENURE_QUANTITY", hold.quantity().to_string())
+        .finishing_leftovers()
         .under(move || locked(&known).clone());
     let ended = signals.pass_on(async {
         tokio::select! {

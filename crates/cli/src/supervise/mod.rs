@@ -11,7 +11,8 @@
 //! and is found in /proc.
 //!
 //! What callers can rely on:
-//! - Nothing that the command has started outlives the supervisor or the lease.
+//! - Nothing that the command has started outlives the supervisor or the lease, unless the command
+//!   ends by itself and [`Leftovers`] lets it continue.
 //! - The command is warned before its deadline and killed at the deadline, even if no server
 //!   answers. After a freeze of the supervisor, this happens before anything else.
 //! - A signal to the supervisor reaches the command once.
@@ -76,12 +77,18 @@ const KILL_LIMIT: Duration = Duration::from_secs(2);
 const SILENCE: Duration = Duration::from_millis(300);
 /// After Ctrl-Z: how long programs have to restore the terminal.
 const TERMINAL_TIME: Duration = Duration::from_millis(100);
+/// Shorter waits for leftover work are not reported, such as for a `tee` that is about to end.
+const REPORT_WAIT_AFTER: Duration = Duration::from_secs(1);
 /// The time between two attempts to report how a command ended.
 const DELIVER_EVERY: Duration = Duration::from_millis(500);
 
 /// For the help of every command that runs another program.
 pub(crate) const PROMISE: &str = "The command and everything that it starts end with this program, even if it is killed. This needs \
 /proc, and does not reach processes of other users (sudo).";
+
+/// For the help of commands that use [`Leftovers::Finish`].
+pub(crate) const BACKGROUND: &str = "After a success, the work is done only when the processes that the command left in the \
+background have ended too. A daemon with its own session and output keeps running.";
 
 // ---- What callers use ----
 
@@ -144,6 +151,10 @@ pub(crate) enum Leftovers {
     End,
     /// This program waits for those in the command's group, as flock(1) does. Others continue.
     Await,
+    /// For work that is recorded as done. After a success, this program waits for those in the
+    /// command's group, and for those that write to tapped output, because a closed pipe would kill
+    /// them. Others continue. After a failure, all are ended.
+    Finish,
     /// They continue.
     Leave,
 }
@@ -151,6 +162,7 @@ pub(crate) enum Leftovers {
 /// How a command ended.
 #[derive(Debug)]
 pub(crate) struct Ended {
+    /// If a signal to this program ended work that the command left behind, this is that signal.
     pub(crate) status: ExitStatus,
     /// Why it was stopped, if it did not end by itself.
     pub(crate) stopped: Option<String>,
@@ -249,6 +261,11 @@ impl Command {
     pub(crate) fn under(mut self, standing: impl Fn() -> Standing + Send + 'static) -> Self {
         self.standing = Box::new(standing);
         self
+    }
+
+    /// Counts what it leaves in the background as part of its work: see [`Leftovers::Finish`].
+    pub(crate) fn finishing_leftovers(self) -> Self {
+        Self { leftovers: Leftovers::Finish, ..self }
     }
 
     /// Sets its standard input, and gives it no terminal. By default it reads the standard input of
@@ -556,6 +573,11 @@ impl Line {
         }
     }
 
+    /// Whether a report of the keeper can be read without waiting.
+    fn has_news(&self) -> bool {
+        poll(&mut [PollFd::new(&self.stream, PollFlags::IN)], Some(&Timespec::default())).is_ok_and(|ready| ready > 0)
+    }
+
     /// The next report of the keeper; `None` if there is none within `limit`.
     fn receive(&self, limit: Duration) -> io::Result<Option<News>> {
         self.stream.set_read_timeout(Some(limit.max(Duration::from_millis(1))))?;
@@ -593,6 +615,10 @@ struct Warden<'a> {
     group: Option<Pid>,
     status: Option<ExitStatus>,
     wait_is_reported: bool,
+    /// Since when it has waited for the work that a successful command left behind.
+    finishing: Option<BootTime>,
+    /// The descriptors of the keeper that lead to a tap.
+    tapped: Vec<usize>,
 }
 
 fn watch(mut command: Command, line: &Line, theirs: UnixStream) -> Result<Ended, Failure> {
@@ -606,6 +632,7 @@ fn watch(mut command: Command, line: &Line, theirs: UnixStream) -> Result<Ended,
         Standing::Free => Duration::MAX,
     };
     let [least, most] = WARNING;
+    let tapped = [1, 2].into_iter().filter(|descriptor| command.taps[descriptor - 1].is_some()).collect();
     let started = start(&mut command, line, theirs).map_err(cannot_start);
     let (keeper, pumps) = started.inspect_err(|_| line.close())?;
     let mut warden = Warden {
@@ -618,8 +645,12 @@ fn watch(mut command: Command, line: &Line, theirs: UnixStream) -> Result<Ended,
         group: None,
         status: None,
         wait_is_reported: false,
+        finishing: None,
+        tapped,
     };
     let watched = warden.watch();
+    // The leftover work may have ended at the signal before the warden saw that signal.
+    warden.note_interrupted_work();
     line.close();
     // The keeper ends when the socket is closed.
     let of_keeper = warden.keeper.wait();
@@ -681,8 +712,10 @@ impl Warden<'_> {
     /// Runs until nothing is left to supervise.
     fn watch(&mut self) -> Result<(), Failure> {
         loop {
-            // This comes first in every turn, so that it is the first action after a freeze.
-            let pause = self.check();
+            // The check comes first in every turn, so that it is the first action after a freeze.
+            // But work that has finished meanwhile must be reported as done, not as stopped.
+            let may_have_finished = self.command.leftovers == Leftovers::Finish && self.line.has_news();
+            let pause = if may_have_finished { Duration::ZERO } else { self.check() };
             if self.status.is_some() && self.is_done() {
                 return Ok(());
             }
@@ -694,6 +727,9 @@ impl Warden<'_> {
                 Ok(Some(News::Ended(status))) => {
                     self.status = Some(ExitStatus::from_raw(status));
                     self.end_leftovers();
+                    if self.command.leftovers == Leftovers::Finish && self.is_done() {
+                        return Ok(());
+                    }
                 }
                 Ok(Some(News::Empty)) => return Ok(()),
                 Err(_) => return self.rescue(),
@@ -746,7 +782,7 @@ impl Warden<'_> {
             (_, Course::Asked(Some(end))) if now >= end => self.kill(),
             (_, Course::Asked(Some(end))) => end.since(now),
             (Standing::Until(deadline), Course::Asked(None)) => deadline.since(now),
-            (Standing::Unwanted(why), Course::Running) if self.status.is_none() => {
+            (Standing::Unwanted(why), Course::Running) if self.status.is_none() || self.finishing.is_some() => {
                 self.ask_to_stop(why, Some(now.plus(GRACE)), GRACE);
                 GRACE
             }
@@ -789,9 +825,18 @@ impl Warden<'_> {
     fn end_leftovers(&mut self) {
         let (to, grace) = match self.command.leftovers {
             _ if self.is_interrupted() || self.stopped.is_some() => (OUTSIDE, GOODBYE),
-            Leftovers::End => (EVERYTHING, GRACE),
+            Leftovers::Finish if self.status.is_some_and(|status| status.success()) => {
+                // The command has survived any earlier signal.
+                self.line.end_signal.store(0, Ordering::Relaxed);
+                return;
+            }
+            Leftovers::End | Leftovers::Finish => (EVERYTHING, GRACE),
             Leftovers::Await | Leftovers::Leave => return,
         };
+        self.terminate_leftovers(to, grace);
+    }
+
+    fn terminate_leftovers(&mut self, to: u8, grace: Duration) {
         self.command.leftovers = Leftovers::End;
         self.line.order(to | order(Signal::TERM));
         self.line.order(to | order(Signal::CONT));
@@ -800,18 +845,57 @@ impl Warden<'_> {
         }
     }
 
+    /// If a signal came while leftover work was running, the success of the command does not count.
+    fn note_interrupted_work(&mut self) -> bool {
+        let signal = self.line.end_signal.load(Ordering::Relaxed);
+        let is_interrupted = self.finishing.is_some() && signal != 0;
+        if is_interrupted {
+            self.status = Some(ExitStatus::from_raw(signal));
+        }
+        is_interrupted
+    }
+
+    fn is_group_alive(&self) -> bool {
+        self.group.is_some_and(|group| test_kill_process_group(group).is_ok())
+    }
+
+    /// Whether the standard output or error of a leftover process leads to a tap. The end of the
+    /// pipe cannot show this, because the keeper has it open too.
+    fn has_tapped_writer(&self) -> bool {
+        let target = |process: Pid, descriptor: usize| {
+            fs::read_link(format!("/proc/{}/fd/{descriptor}", process.as_raw_pid())).ok()
+        };
+        let keeper = Pid::from_child(&self.keeper);
+        let pipes: Vec<_> = self.tapped.iter().filter_map(|&descriptor| target(keeper, descriptor)).collect();
+        let mut outputs = below(keeper, &[]).into_iter().flat_map(|process| [target(process, 1), target(process, 2)]);
+        outputs.any(|output| output.is_some_and(|output| pipes.contains(&output)))
+    }
+
     /// Whether the lease is no longer needed.
     fn is_done(&mut self) -> bool {
+        let is_interrupted = self.note_interrupted_work();
         match self.command.leftovers {
             // The keeper reports when they have ended.
             Leftovers::End => return false,
-            Leftovers::Await if self.group.is_some_and(|group| test_kill_process_group(group).is_ok()) => {
+            Leftovers::Finish if is_interrupted || self.stopped.is_some() => {
+                // A shell starts background processes with SIGINT ignored, so they need this.
+                self.terminate_leftovers(EVERYTHING, GRACE);
+                return false;
+            }
+            Leftovers::Finish if self.is_group_alive() || self.has_tapped_writer() => {
+                let waited = BootTime::now().since(*self.finishing.get_or_insert_with(BootTime::now));
+                if waited >= REPORT_WAIT_AFTER && !std::mem::replace(&mut self.wait_is_reported, true) {
+                    tell("the command has ended; waiting for the processes that it left in the background".to_owned());
+                }
+                return false;
+            }
+            Leftovers::Await if self.is_group_alive() => {
                 if !std::mem::replace(&mut self.wait_is_reported, true) {
                     tell("the command has ended; the lock is held until the processes it started have ended too (-o does not wait)".to_owned());
                 }
                 return false;
             }
-            Leftovers::Await | Leftovers::Leave => {}
+            Leftovers::Await | Leftovers::Finish | Leftovers::Leave => {}
         }
         self.line.order(LET_GO);
         true
@@ -824,7 +908,7 @@ impl Warden<'_> {
             // The keeper handles these signals from before it starts the command.
             return Err(Failure::new(code_of(signal), "a signal came before the command was started"));
         }
-        if self.status.is_none() {
+        if self.status.is_none() || self.finishing.is_some() {
             self.stopped.get_or_insert("its keeper was killed".to_owned());
         }
         if let Some(group) = self.group {
@@ -953,6 +1037,8 @@ mod tests {
             group: None,
             status: None,
             wait_is_reported: false,
+            finishing: None,
+            tapped: Vec::new(),
         };
         warden.keeper.wait().unwrap();
         let mut check = |left: Duration| {

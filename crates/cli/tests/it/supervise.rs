@@ -485,8 +485,66 @@ fn a_script_without_a_first_line_runs() {
     assert_eq!((output.code, output.out.as_str()), (4, "a b\n"), "{}", output.err);
 }
 
-/// Leftover processes continue after `lock`, as with flock(1), and end after the other commands, as
-/// with systemd.
+/// The commands that record a success.
+const RECORDING: [&[&str]; 3] = [COMMANDS[2], COMMANDS[3], WORKER];
+
+fn is_recorded(at: &str, words: &[&str]) -> bool {
+    match words[0] {
+        "once" => json(at, &["once", "get", words[1]])["record"]["state"] == "completed",
+        "reserve" => json(at, &["reserve", "list"])["pools"][0]["confirmed"] == "1",
+        _ => json(at, &["queue", "list", "q"])["queues"][0]["done"] == "1",
+    }
+}
+
+/// Starts each recording command with a script, and waits until it waits for background work.
+fn start_background_work<'a>(server: &'a Server, script: &str) -> [(&'static [&'static str], Run<'a>, Process); 3] {
+    ok(&server.address, &["queue", "put", "q", "x"]);
+    let runs = RECORDING.map(|words| {
+        let run = Run::new(server);
+        let supervisor = run.start(words, script);
+        (words, run, supervisor)
+    });
+    runs.iter().for_each(|(.., supervisor)| supervisor.await_stderr("left in the background"));
+    runs
+}
+
+#[test]
+fn work_in_the_background_is_finished_before_a_success_is_recorded() {
+    // The second process has left the group, and outlasts the first. The daemon is not awaited.
+    const SCRIPT: &str = "
+        (until [ -e go ]; do sleep 0.05; done; echo x > first) > /dev/null 2>&1 &
+        setsid sh -c 'until [ -e first ]; do sleep 0.05; done; sleep 0.6; echo late; echo late >&2; echo x > second' &
+        setsid sh -c 'echo $$ > outside; exec sleep 600' > /dev/null 2>&1 &";
+    let server = with_pool();
+    let runs = start_background_work(&server, SCRIPT);
+    for (words, run, _) in &runs {
+        assert!(!is_recorded(&server.address, words), "{words:?}");
+        run.write("go");
+    }
+    for (words, run, _supervisor) in runs {
+        wait_for("the record", || is_recorded(&server.address, words));
+        assert_eq!(run.read("first"), "x", "{words:?}");
+        run.await_file("second");
+        assert!(lives(&run.await_file("outside")), "{words:?}");
+    }
+    assert_eq!(json(&server.address, &["once", "get", "type=a"])["record"]["result"]["body"], "late\n");
+}
+
+#[test]
+fn work_in_the_background_that_is_interrupted_is_not_recorded_as_done() {
+    for signal in [Signal::INT, Signal::HUP] {
+        let server = with_pool();
+        for (words, run, mut supervisor) in start_background_work(&server, "sleep 600 & echo $! > child") {
+            supervisor.signal(if words == WORKER { Signal::HUP } else { signal });
+            let expected = if words == WORKER { 0 } else { 128 + signal.as_raw() };
+            assert_eq!(supervisor.wait(), Some(expected), "{words:?}");
+            assert!(!lives(&run.read("child")) && !is_recorded(&server.address, words), "{words:?}");
+        }
+    }
+}
+
+/// After a failure, leftover processes continue after `lock`, as with flock(1), and end after the
+/// other commands, as with systemd.
 #[test]
 fn what_a_command_leaves_behind_keeps_nothing_open() {
     let server = with_pool();
