@@ -28,7 +28,7 @@ const TIMEOUT: &str = "TENURE_COMMAND_TIMEOUT";
 const NAMES: [(&str, &str, &str); 16] = [
     ("NAME", "lock", "lock --output name --list PREFIX"),
     ("NAME", "elect", "lock --output name --list PREFIX"),
-    ("KEY", "once", "once list PREFIX --limit 200"),
+    ("KEY", "once", "once list PREFIX --scope= --limit 200"),
     ("CALL", "call", "call"),
     ("KEY", "config", "config list PREFIX --limit 200"),
     ("KEY", "get, put, del, kv, watch", "kv list PREFIX --limit 200"),

@@ -5,10 +5,13 @@
 //! is unknown whether the work was done, and `--on-death` decides what the next run does. A command
 //! that could not start leaves no record.
 //!
+//! Without a command, it shows the record. Marking a key as done needs a flag, because the command
+//! of a script may be an empty variable.
+//!
 //! TENURE_KEY contains a key for other systems, so that they can detect a second attempt.
 
 use std::ffi::OsString;
-use std::io::Write as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -16,16 +19,17 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
-use clap::{Args, Subcommand, ValueEnum};
+use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use tenure_client::{
     Begun, BodySink, BootTime, Code, Decision, Error, Fingerprint, Idempotent, OnDeath, Replay, StoredResult,
+    check_once_key,
 };
 use tenure_wire::tenure::v1;
 
 use crate::answers::{ListArgs, print_table, shortened, show, span_ms};
 use crate::common::{
     Build as _, Common, Done, Failure, deleted, duration, either, exit, found, locked, myself, one_of, optional, pair,
-    print_failure, quoted, read_file,
+    print_failure, print_value, quoted, read_file,
 };
 use crate::connection::again;
 use crate::supervise::{self, Signals, Standing};
@@ -41,11 +45,17 @@ const FOREVER: Duration = Duration::from_secs(36_525 * 24 * 3_600);
 #[command(
     args_conflicts_with_subcommands = true,
     subcommand_negates_reqs = true,
+    group = ArgGroup::new("work").args(["command", "mark_done"]),
+    group = ArgGroup::new("options").multiple(true).requires("work").args([
+        "retention", "wait", "quiet", "on_death", "by", "ttl", "retry_failures", "any_command",
+    ]),
     override_usage = "tenure once [OPTIONS] KEY [COMMAND [ARGS]...]\n       tenure once get|list|reconcile|delete ...",
     after_help = format!("Examples:
   tenure once order-42 ./charge.sh           a second run prints the same output
   tenure once type=welcome,user=42 ./send-welcome.sh
   tenure once \"nightly=$(date +%F)\" --wait 2h --quiet ./report.sh
+  tenure once order-42                       show its record
+  tenure once migration=7 --mark-done        it was done by other means
   tenure once list nightly=                  what was done, when, and by whom
 
 With the third line in the crontab of every machine, only one of them runs the report.
@@ -53,7 +63,8 @@ With the third line in the crontab of every machine, only one of them runs the r
 Exit code: the command's own, now or the first time; 128 + the signal that ended it; 14 another \
 run is doing it; 15 the key was used for another command; 16 the last attempt died, and someone \
 must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; 76 its \
-lease has expired; 21 it is done, and its output is no longer stored; 69 no server; 64 invalid \
+lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 there \
+is no record to show; 69 no server; 64 invalid \
 arguments; 126, 127 the command cannot be started.
 
 The command finds in its environment TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
@@ -71,13 +82,16 @@ pub(crate) struct OnceArgs {
     key: Option<String>,
     #[command(flatten)]
     scope: ScopeArg,
-    /// How long the result is stored, from its completion: a duration, or `forever`
-    #[arg(long, default_value = "30d", value_name = "DURATION", value_parser = retention)]
-    retention: Duration,
+    /// How long the result is stored, from its completion: a duration, or `forever` [default: 30d]
+    ///
+    /// If the key is already done, a longer time extends its record. A shorter one changes nothing.
+    #[arg(long, value_name = "DURATION", value_parser = retention)]
+    retention: Option<Duration>,
     /// If another run is doing it, wait at most this long for its result
     #[arg(long, short = 'w', default_value = "0", hide_default_value = true, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
     wait: Duration,
-    /// Print nothing if it was done before, so that cron(8) sends no mail
+    /// Print nothing if it was done before, so that cron(8) sends no mail. It still warns if the
+    /// work may never have been done
     #[arg(long, short = 'q')]
     quiet: bool,
     /// What the next run does if this one dies before it can report its result
@@ -95,8 +109,11 @@ pub(crate) struct OnceArgs {
     /// Accept a different command than the first one with this key
     #[arg(long)]
     any_command: bool,
-    /// The command and its arguments, including all flags after it. Without a command, the key is
-    /// marked as done at once
+    /// Run nothing, and mark the key as done, so that its command never runs
+    #[arg(long)]
+    mark_done: bool,
+    /// The command and its arguments, including all flags after it. Without a command, the record
+    /// of the key is shown
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
@@ -122,10 +139,12 @@ enum Action {
     List {
         #[command(flatten)]
         of: ListArgs,
-        #[command(flatten)]
-        scope: ScopeArg,
-        /// Keys of all scopes
-        #[arg(long, conflicts_with_all = ["prefix", "scope"])]
+        /// Only keys of this scope; '' is for keys without one [default: all scopes, or '' with a
+        /// prefix]
+        #[arg(long, value_name = "TEXT", add = ZeroIsAValue)]
+        scope: Option<String>,
+        /// Keys of all scopes, which is the default
+        #[arg(long, hide = true, conflicts_with_all = ["prefix", "scope"])]
         all_scopes: bool,
         /// Only keys in this state
         #[arg(long, value_parser = state(), value_name = "STATE")]
@@ -236,15 +255,19 @@ pub(crate) async fn run(common: &Common, mut args: OnceArgs) -> Done {
     let Some(action) = args.action.take() else { return once(common, args).await };
     let client = common.client()?;
     match action {
-        Action::Get { key, scope } => {
-            let record = found(optional(client.idempotent(scope.scope).get(&key).await)?, "record", &key)?;
-            show::<v1::IdempotencyGetReply>(key, || print_record(&record))
-        }
-        Action::List { of, scope, all_scopes, state } => {
-            let (scope, state) = (scope.scope, state.unwrap_or_default());
-            list!(client, IdempotencyListRequest {
+        Action::Get { key, scope } => show_record(&client.idempotent(scope.scope), &key).await,
+        Action::List { of, scope, all_scopes: _, state } => {
+            // The server can search for a prefix only within one scope.
+            let (all_scopes, omits_scopes) =
+                (scope.is_none() && of.prefix.is_empty(), scope.is_none() && !of.prefix.is_empty());
+            let (scope, state) = (scope.unwrap_or_default(), state.unwrap_or_default());
+            let listed = list!(client, IdempotencyListRequest {
                 scope: scope, prefix: of.prefix, all_scopes: all_scopes, state: state
-            } => records, of.limit, HEADINGS, row)
+            } => records, of.limit, HEADINGS, row);
+            if omits_scopes {
+                err!("note: keys with a scope are left out: add --scope TEXT, or remove the prefix to list all scopes");
+            }
+            listed
         }
         Action::Reconcile { key, decision, scope, token, result } => {
             let decision = decision.with(result)?;
@@ -267,6 +290,12 @@ fn row(it: &v1::IdempotencyRecord) -> Vec<String> {
     row![it.key, it.scope, it.state, it.attempt, it.attempt_no, since, left, it.checkpoint_count, it.note]
 }
 
+async fn show_record(records: &Idempotent, key: &str) -> Done {
+    let record = found(optional(records.get(key).await)?, "record", key)
+        .map_err(|missing| missing.hint(format!("`{} once list` shows the keys of all scopes", again())))?;
+    show::<v1::IdempotencyGetReply>(key, || print_record(&record))
+}
+
 fn print_record(record: &v1::IdempotencyRecord) {
     print_table(HEADINGS, [row(record)]);
     for point in &record.checkpoints {
@@ -278,9 +307,14 @@ fn print_record(record: &v1::IdempotencyRecord) {
     }
     if let Some(result) = &record.result {
         out!("status {}", result.status);
-        match &result.not_retained {
-            Some(lost) => out!("{} bytes, not stored", lost.size),
-            None => out!("{}", String::from_utf8_lossy(either(&result.body, &result.body_bytes))),
+        for header in &result.headers {
+            out!("{}: {}", header.name, header.value);
+        }
+        let body = either(&result.body, &result.body_bytes);
+        match (&result.not_retained, std::str::from_utf8(body)) {
+            (Some(lost), _) => out!("{} bytes, not stored", lost.size),
+            (None, Ok(text)) => out!("{text}"),
+            (None, Err(_)) => out!("{} bytes that are not text; `-o json` shows them", body.len()),
         }
     }
 }
@@ -293,105 +327,144 @@ fn how_to_decide(key: &str, scope: &str) -> String {
     )
 }
 
-fn report_repeat(note: &str, since_ms: u64, unconfirmed: bool) {
+/// Reports that the key was used before. Work that may never have been done is always reported.
+fn report_repeat(note: &str, since_ms: u64, failed: bool, unconfirmed: bool, quiet: bool) {
     let who = if note.is_empty() { String::new() } else { format!(" by `{note}`") };
-    match unconfirmed {
-        false => err!("already done{who} {} ago", span_ms(since_ms)),
-        true => err!("may already be done: it was started{who} {} ago, and that run died", span_ms(since_ms)),
+    if unconfirmed {
+        err!("may already be done: it was started{who} {} ago, and that run died", span_ms(since_ms));
+    } else if !quiet {
+        err!("already done{who} {} ago{}", span_ms(since_ms), if failed { ", and it failed" } else { "" });
     }
 }
 
 // ---- A command ----
 
-impl OnceArgs {
-    /// If a variable of a script is not set, all of its work would have the same key.
-    fn check_key(&self) -> Result<&str, Failure> {
-        let key = self.key.as_deref().unwrap_or_default();
-        let mut fields = key.split(',').map(|field| field.split_once('='));
-        match fields.find(|field| field.is_some_and(|(_, value)| value.trim().is_empty())).flatten() {
-            // Base64 can also end with `=`.
-            Some((name, _)) if name.chars().all(|c| c.is_ascii_lowercase() || "_-. ".contains(c)) => {
-                let why = format!("the field `{}` of the key has no value", name.trim());
-                Err(Failure::usage(why).hint("is a variable of the script not set?"))
-            }
-            _ => Ok(key),
-        }
-    }
-}
-
 /// Begins the work of a key. While it waits for another attempt, it shows that attempt.
-async fn begin(records: &Idempotent, key: &str, scope: &str, quiet: bool) -> Result<Begun, Failure> {
+async fn begin(records: &Idempotent, key: &str, quiet: bool) -> Result<Begun, Error> {
     let reason = || async {
         let record = records.get(key).await.ok().filter(|record| record.state == "running" && !quiet)?;
         let holder = format!("attempt {} is running", record.attempt_no);
         Some(Reason { holder, since: Some(Duration::from_millis(record.since_ms)), detail: String::new() })
     };
-    let what = format!("the result of `{key}`");
-    visibly(&what, async { records.begin(key).await }, reason).await.map_err(|error| refused(error, key, scope))
+    visibly(&format!("the result of `{key}`"), async { records.begin(key).await }, reason).await
 }
 
-/// A refusal, with the commands that decide about an attempt that died.
-fn refused(error: Error, key: &str, scope: &str) -> Failure {
+/// The exit code of a stored result. Programs can store a failure without a status.
+fn stored_exit(status: u64, failed: bool) -> u8 {
+    u8::try_from(status).ok().filter(|code| *code != 0 || !failed).unwrap_or(exit::FAILURE)
+}
+
+/// The status of finished work whose output is not stored, and whether it failed.
+fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
+    let problem = error.problem().filter(|problem| problem.code == Code::ResultNotRetained)?;
+    Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
+}
+
+/// Ends a run that got no attempt. A missing output is no error if the caller does not need it, and
+/// never hides that the work failed.
+fn refused(error: Error, key: &str, scope: &str, needs_output: bool) -> Done {
+    if let Some((status, failed)) = stored_without_output(&error) {
+        let code = stored_exit(status, failed);
+        return match (needs_output, failed) {
+            (false, _) => Ok(ExitCode::from(code)),
+            (true, true) => {
+                Err(Failure::new(code, format!("`{key}` has run and failed, and its output is not stored")))
+            }
+            (true, false) => Err(Failure::from(error).hint("with --quiet, this is no error")),
+        };
+    }
     let is_undecided = error.code() == Some(Code::NeedsReconcile);
-    Failure::from(error).hint_if(is_undecided.then(|| how_to_decide(key, scope)))
+    Err(Failure::from(error).hint_if(is_undecided.then(|| how_to_decide(key, scope))))
 }
 
 /// Prints the output of the first run, and returns its exit code.
 fn replay(replay: &Replay, quiet: bool) -> Done {
-    if !quiet {
-        report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.unconfirmed);
-        // If no process reads the output, the exit code is still correct.
-        let _ = std::io::stdout().write_all(&replay.result.body).and_then(|()| std::io::stdout().flush());
+    report_repeat(&replay.note, replay.finished.as_millis() as u64, replay.failed, replay.unconfirmed, quiet);
+    let StoredResult { status, headers, body, .. } = &replay.result;
+    // A program that stores a value sets its type. The output of a command has none.
+    let content_type = headers.iter().find(|(name, _)| name.eq_ignore_ascii_case("content-type"));
+    if !quiet && !body.is_empty() {
+        let mut out = std::io::stdout();
+        if content_type.is_some() && out.is_terminal() {
+            print_value(body);
+        } else {
+            let is_json = content_type.is_some_and(|(_, value)| value.starts_with("application/json"));
+            let line_end: &[u8] = if is_json && !body.ends_with(b"\n") { b"\n" } else { b"" };
+            // If no process reads the output, the exit code is still correct.
+            let _ = out.write_all(&[body, line_end].concat()).and_then(|()| out.flush());
+        }
     }
-    Ok(ExitCode::from(u8::try_from(replay.result.status).unwrap_or(exit::FAILURE)))
+    Ok(ExitCode::from(stored_exit((*status).into(), replay.failed)))
+}
+
+async fn mark_done(records: &Idempotent, key: &str, args: &OnceArgs) -> Done {
+    let stored = match records.store(key, StoredResult::default()).await {
+        Ok(stored) => stored,
+        Err(error) if stored_without_output(&error).is_some_and(|(_, failed)| failed) => return Err(not_marked(key)),
+        Err(error) => return refused(error, key, &args.scope.scope, false),
+    };
+    let first = stored.record.as_ref().filter(|_| stored.already_done);
+    if first.is_some_and(|record| record.state == "failed") {
+        return Err(not_marked(key));
+    }
+    show::<v1::IdempotencyOnceReply>(key, || {
+        if let Some(record) = first {
+            report_repeat(&record.note, record.since_ms, false, stored.unconfirmed, args.quiet);
+        }
+    })
+}
+
+fn not_marked(key: &str) -> Failure {
+    Failure::new(exit::FAILURE, format!("`{key}` was not marked as done, because it has a stored failure"))
+        .hint("`tenure once delete` forgets the failure")
 }
 
 async fn once(common: &Common, args: OnceArgs) -> Done {
-    let (key, scope) = (args.check_key()?, &*args.scope.scope);
+    let (key, scope) = (args.key.as_deref().unwrap_or_default(), &*args.scope.scope);
+    check_once_key(key)?;
     let client = common.client()?;
     let words = args.command.iter().map(|word| word.as_bytes()).collect::<Vec<_>>().join(&0);
     let records = client
         .idempotent(scope)
         .attempt_ttl(args.ttl)
-        .retention(args.retention)
+        .with(args.retention, Idempotent::retention)
         .wait(args.wait)
         .on_death(args.on_death)
         .note(args.by.clone().unwrap_or_else(myself));
+    if args.mark_done {
+        return mark_done(&records, key, &args).await;
+    }
+    if args.command.is_empty() {
+        return show_record(&records, key).await;
+    }
     let of_any_command = records.clone();
-    let records = records.set_if(!args.any_command && !words.is_empty(), |it| it.fingerprint(Fingerprint::of(words)));
+    let records = records.set_if(!args.any_command, |it| it.fingerprint(Fingerprint::of(words)));
     // Without a wait, a slow server would make this run report that it waits for its own attempt.
     let quiet = args.quiet || args.wait.is_zero();
     let begin = async || {
-        let begun = begin(&records, key, scope, quiet).await;
-        let is_mismatch = begun.as_ref().is_err_and(|failure| failure.exit == exit::MISMATCH);
-        // `tenure once KEY` without a command may have stored the record.
+        let begun = begin(&records, key, quiet).await;
+        let is_mismatch = begun.as_ref().is_err_and(|error| error.code() == Some(Code::Mismatch));
+        // `--mark-done` or a program may have stored the record, without a command to compare.
         let is_mark = |record: v1::IdempotencyRecord| record.fingerprint.is_none() && record.result.is_some();
         if is_mismatch && records.get(key).await.is_ok_and(is_mark) {
-            return begin(&of_any_command, key, scope, quiet).await;
+            return begin(&of_any_command, key, quiet).await;
         }
         begun
     };
-    if args.command.is_empty() {
-        let stored = records.store(key, StoredResult::default()).await.map_err(|error| refused(error, key, scope))?;
-        return show::<v1::IdempotencyOnceReply>(key, || {
-            if let (Some(record), true) = (&stored.record, stored.already_done && !args.quiet) {
-                report_repeat(&record.note, record.since_ms, stored.unconfirmed);
-            }
-        });
-    }
     let mut signals = Signals::catch()?;
     let begun = match args.wait.is_zero() {
         // Do not stop here at a signal: the answer comes soon, and may be a grant, which must be
         // released.
-        true => begin().await?,
-        false => signals.or_end(begin()).await??,
+        true => begin().await,
+        false => signals.or_end(begin()).await?,
     };
     let attempt = match begun {
-        Begun::Granted(attempt) => attempt,
-        Begun::InFlight(flight) => {
+        Ok(Begun::Granted(attempt)) => attempt,
+        Ok(Begun::InFlight(flight)) => {
             return Err(Failure::new(exit::IN_FLIGHT, format!("`{key}` is running: {flight}")).hint(WAIT_HINT));
         }
-        Begun::Replay(first) => return replay(&first, args.quiet),
+        Ok(Begun::Replay(first)) => return replay(&first, args.quiet),
+        Err(error) => return refused(error, key, scope, !args.quiet),
     };
     let unless_reported = format!("the key may need a decision; {}", how_to_decide(key, scope));
     if let Err(stopped) = signals.or_end(std::future::ready(())).await {

@@ -65,6 +65,8 @@ fn with_on_death_skip_the_work_of_a_dead_run_counts_as_done() {
     let later = once(&server, "report", &["--any-command"], "echo again");
     assert_eq!((later.code, &*later.out), (0, ""));
     assert!(later.err.starts_with("may already be done: it was started by `me` "), "{later:?}");
+    let quiet = once(&server, "report", &["--any-command", "--quiet"], "echo again");
+    assert!(quiet.code == 0 && quiet.err.starts_with("may already be done"), "{quiet:?}");
 }
 
 #[test]
@@ -94,9 +96,9 @@ fn a_field_without_a_value_is_refused() {
 }
 
 #[test]
-fn without_a_command_the_key_is_marked_as_done() {
+fn a_key_can_be_marked_as_done() {
     let server = Server::start(&[]);
-    let mark = |flags: &[&str]| tenure(&server.address, &[&["once", "moved=db1"], flags].concat());
+    let mark = |flags: &[&str]| tenure(&server.address, &[&["once", "moved=db1", "--mark-done"], flags].concat());
     let first = mark(&["--by", "me"]);
     assert_eq!((first.code, &*first.out, &*first.err), (0, "", ""));
     let again = mark(&[]);
@@ -104,6 +106,95 @@ fn without_a_command_the_key_is_marked_as_done() {
     assert_eq!(mark(&["--quiet"]).err, "");
     let late = once(&server, "moved=db1", &["--any-command"], "echo moved");
     assert_eq!((late.code, &*late.out), (0, ""));
+    once(&server, "broken", &[], "exit 3");
+    let refused = tenure(&server.address, &["once", "broken", "--mark-done"]);
+    assert!(refused.code == 1 && refused.err.contains("stored failure"), "{refused:?}");
+}
+
+/// A script has no command if its variable is empty.
+#[test]
+fn without_a_command_the_record_is_shown_and_nothing_is_stored() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    let missing = tenure(at, &["once", "order-99"]);
+    assert!(missing.code == 19 && missing.err.contains("does not exist"), "{missing:?}");
+    assert_eq!(tenure(at, &["once", "order-99", ""]).code, 127);
+    assert_eq!(once(&server, "order-99", &[], "echo charged").out, "charged\n");
+    let shown = ok(at, &["once", "order-99"]);
+    assert!(shown.contains("completed") && shown.contains("charged"), "{shown}");
+    for flags in [&["--quiet"][..], &["--wait", "1h"], &["--retention", "forever"], &["--mark-done", "true"]] {
+        let refused = tenure(at, &[&["once", "order-99"], flags].concat());
+        assert!(refused.code == 64 && refused.err.contains("--mark-done"), "{flags:?}: {refused:?}");
+    }
+}
+
+#[test]
+fn a_key_that_was_made_by_mistake_is_refused() {
+    let server = Server::start(&[]);
+    for key in ["order-null", "mail-undefined", "report=$(date)", "$ORDER", "[object Object]"] {
+        assert_eq!(once(&server, key, &[], "true").code, 64, "{key}");
+        assert_eq!(tenure(&server.address, &["once", key, "--mark-done"]).code, 64, "{key}");
+    }
+}
+
+#[test]
+fn an_output_that_is_too_large_is_an_error_only_for_runs_that_need_it() {
+    let server = Server::start(&[]);
+    for (key, code, without_quiet) in [("good", 0, 21), ("bad", 3, 3)] {
+        let script = format!("seq 100000; exit {code}");
+        assert_eq!(once(&server, key, &[], &script).code, code);
+        let quiet = once(&server, key, &["--quiet", "--wait", "1h"], &script);
+        assert_eq!((quiet.code, &*quiet.out, &*quiet.err), (code, "", ""));
+        let loud = once(&server, key, &[], &script);
+        assert!(loud.code == without_quiet && loud.err.contains("has run"), "{loud:?}");
+    }
+}
+
+#[test]
+fn only_a_retention_that_is_given_extends_a_record() {
+    let server = Server::start(&[]);
+    let days_after = |flags: &[&str]| {
+        assert_eq!(once(&server, "migration=7", flags, "true").code, 0);
+        let record = json(&server.address, &["once", "migration=7"])["record"].take();
+        record["retention_ms"].as_str().unwrap().parse::<u64>().unwrap() / 86_400_000
+    };
+    assert_eq!(days_after(&["--retention", "2d"]), 2);
+    assert_eq!(days_after(&[]), 2);
+    assert_eq!(days_after(&["--retention", "forever"]), 36_525);
+}
+
+#[test]
+fn a_result_that_a_program_stored_is_replayed() {
+    let server = Server::start(&[]);
+    let typed = |kind: &str| json!([{ "name": "Content-Type", "value": kind }]);
+    for (key, result, output) in [
+        ("value", json!({ "headers": typed("application/json"), "body": r#"{"id":7}"# }), "{\"id\":7}\n"),
+        ("nothing", json!({ "headers": typed("application/json") }), ""),
+        ("bytes", json!({ "headers": typed("application/octet-stream"), "body": "a\0b" }), "a\0b"),
+    ] {
+        assert_eq!(post(&server, "once", &json!({ "key": key, "result": result })).0, 200);
+        let replayed = once(&server, key, &[], "echo ran");
+        assert_eq!((replayed.code, &*replayed.out), (0, output), "{key}");
+    }
+    // This failure has no status.
+    let attempt = post(&server, "begin", &json!({ "key": "failure" })).1["granted"]["attempt"].take();
+    let (status, problem) = post(&server, "fail", &json!({ "key": "failure", "attempt": attempt, "final": {} }));
+    assert_eq!(status, 200, "{problem}");
+    let failed = once(&server, "failure", &[], "true");
+    assert!(failed.code == 1 && failed.err.contains("it failed"), "{failed:?}");
+}
+
+#[test]
+fn a_list_has_all_scopes_or_says_that_it_has_not() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["once", "order-1", "--mark-done"]);
+    ok(at, &["once", "order-2", "--mark-done", "--scope", "shop"]);
+    let list = |flags: &[&str]| tenure(at, &[&["once", "list", "-o", "name"], flags].concat());
+    assert_eq!(list(&[]).out, "order-1\norder-2\n");
+    assert_eq!((&*list(&["--scope", ""]).out, &*list(&["--scope", "shop"]).out), ("order-1\n", "order-2\n"));
+    let by_prefix = list(&["order"]);
+    assert!(by_prefix.out == "order-1\n" && by_prefix.err.contains("--scope"), "{by_prefix:?}");
 }
 
 #[test]
