@@ -509,11 +509,17 @@ impl Run {
             kept.drain(..excess);
         });
         let ended = command.run().await?;
+        let name = format!("job {} (attempt {} of {})", job.id(), job.attempt(), job.max_attempts());
         let failed = |why: &dyn std::fmt::Display| {
+            // Its standard error has already been printed.
+            err!("{name} failed: {why}");
             Err(Failed::retry(format!("{why}: {}", String::from_utf8_lossy(&locked(&last_words)).trim())))
         };
         Ok(match (&ended.stopped, ended.status.code()) {
-            (Some(_), _) if job.must_stop() || job.is_cancel_requested() => Err(Failed::release()),
+            (Some(why), _) if job.must_stop() || job.is_cancel_requested() => {
+                err!("{name} was stopped: {why}");
+                Err(Failed::release())
+            }
             (Some(why), _) => failed(why),
             (None, Some(0)) => Ok(()),
             (None, Some(TEMPFAIL)) => Err(Failed::release()),

@@ -142,6 +142,21 @@ fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
     let dead = json(at, &["queue", "jobs", "q", "--state", "dead"])["jobs"].clone();
     assert_eq!(dead[0]["attempt"].as_u64(), Some(2));
     assert!(dead[0]["attempts"][1]["error"].as_str().unwrap().contains("broken"), "{dead}");
+    let report = format!("job {} (attempt 2 of 2) failed: exit status: 3", dead[0]["id"].as_str().unwrap());
+    assert!(worker.stderr().contains(&report), "{}", worker.stderr());
+}
+
+#[test]
+fn a_worker_without_a_server_says_so_once_and_when_it_is_back() {
+    let mut server = Server::start(&[]);
+    server.kill();
+    let began = Instant::now();
+    let works = worker(&server.address, &["-j", "4", "true"]);
+    works.await_stderr("no server takes requests");
+    assert_fast("the warning", began.elapsed(), Duration::from_secs(2));
+    server.start_again(&[]);
+    works.await_stderr("a server takes requests again");
+    assert_eq!(works.stderr().matches("no server takes requests").count(), 1);
 }
 
 /// A worker of the queue `q`.
