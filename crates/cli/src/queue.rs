@@ -516,7 +516,7 @@ impl Run {
             Err(Failed::retry(format!("{why}: {}", String::from_utf8_lossy(&locked(&last_words)).trim())))
         };
         Ok(match (&ended.stopped, ended.status.code()) {
-            (Some(why), _) if job.must_stop() || job.is_cancel_requested() => {
+            (Some(why), _) if job.check().is_ok() && (job.must_stop() || job.is_cancel_requested()) => {
                 err!("{name} was stopped: {why}");
                 Err(Failed::release())
             }

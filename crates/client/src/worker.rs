@@ -129,8 +129,8 @@ setters! { impl Work;
     /// are dropped and released.
     fn grace(it, grace: Duration) { it.grace = grace }
 
-    /// How long a handler may continue after [`Delivery::must_stop`] becomes true. Then it is
-    /// dropped. By default, this happens at once.
+    /// How long a handler may continue after [`Delivery::must_stop`] becomes true, or after the
+    /// deadline of its delivery. Then it is dropped. By default, this happens at once.
     fn stop_time(it, time: Duration) { it.stop_time = time }
 }
 
@@ -335,7 +335,9 @@ impl Work {
             why = beat(job) => why,
             () = out_of_time(stopped) => Attended::OutOfGrace,
         };
-        if matches!(why, Attended::Lost) {
+        // After the deadline, a handler with a stop time may still report a success: the ack counts
+        // unless the job was delivered again.
+        if matches!(why, Attended::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
             return why;
         }
         job.stopping.store(true, Ordering::Relaxed);

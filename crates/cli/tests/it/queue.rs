@@ -270,6 +270,21 @@ fn a_job_that_runs_too_long_is_stopped_and_has_failed() {
     assert_eq!(works.wait(), Some(0));
 }
 
+/// The worker is frozen while its command succeeds, and wakes up after the job has become dead.
+#[test]
+fn a_command_that_succeeded_is_acknowledged_even_late() {
+    let server = Server::start(&[]);
+    let at = &server.address;
+    ok(at, &["queue", "put", "q", "one", "--max-attempts", "1"]);
+    // The parent of the command is its keeper, and the keeper's parent is the worker.
+    let script = "read -r _ _ _ worker _ < /proc/$PPID/stat; kill -STOP $worker; echo $$";
+    let works = worker(at, &["--visibility", SHORT_TTL, "--", "sh", "-c", script]);
+    wait_for("the end of the command", || works.stdout().strip_suffix('\n').is_some_and(|pid| !lives(pid)));
+    wait_for("the end of the delivery", || count(at, "dead") == 1);
+    works.signal(Signal::CONT);
+    wait_for("the ack", || count(at, "done") == 1);
+}
+
 #[test]
 fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let mut server = Server::start(&[]);
