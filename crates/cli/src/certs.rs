@@ -178,17 +178,18 @@ fn stem(name: &str) -> String {
     name.char_indices().map(word).collect()
 }
 
-/// Writes a file and gives it to the owner of its folder: the member may run as another user.
+/// Writes a file. A new one goes to the owner of its folder: the member may run as another user.
 fn write_for_member(file: &Path, text: &str) -> Result<(), Failure> {
+    let is_new = !file.exists();
     write(file, text, 0o600)?;
-    if let Some(folder) = file.parent().and_then(|folder| std::fs::metadata(folder).ok()) {
+    if is_new && let Some(folder) = file.parent().and_then(|folder| std::fs::metadata(folder).ok()) {
         // Only root can do this, and only root needs to.
         let _ = std::os::unix::fs::chown(file, Some(folder.uid()), Some(folder.gid()));
     }
     Ok(())
 }
 
-/// Replaces the file atomically, because a member may be reading it.
+/// Replaces the file atomically, because a member may be reading it. `mode` is for a new file.
 fn write(file: &Path, text: &str, mode: u32) -> Result<(), Failure> {
     let written = || {
         let mut new = NewFile::create(file)?;

@@ -327,6 +327,8 @@ fn share(text: &str) -> Result<u32, String> {
 pub(crate) struct RunArgs {
     key: String,
     /// File for the settings; the command also finds its path in TENURE_FILE
+    ///
+    /// A file that exists keeps its mode and owner. A new one has mode 600.
     #[arg(long, short = 'f', value_name = "FILE")]
     file: PathBuf,
     /// After a change, send the command this signal [default: restart it]

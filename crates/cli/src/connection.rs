@@ -670,7 +670,7 @@ impl Context {
     }
 }
 
-/// The file of contexts. Only its owner can read it.
+/// The file of contexts. It is created so that only its owner can read it.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 struct Contexts {
@@ -713,6 +713,11 @@ impl Contexts {
         let written = || {
             if let Some(folder) = self.path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+            }
+            // The file keeps its mode, unless that would show a login to every user.
+            let is_public = fs::metadata(&self.path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
+            if is_public && self.all.values().any(|context| context.token.is_some()) {
+                fs::set_permissions(&self.path, fs::Permissions::from_mode(0o600))?;
             }
             let mut file = NewFile::create(&self.path)?;
             write!(file, "# Written by `tenure context` and `tenure login`.\n{text}")?;

@@ -1,13 +1,14 @@
 //! Writes files with data of the service: backups, and the last good value of a configuration.
 //!
 //! A regular file gets its name only after it is complete and on disk. Until then, an older file
-//! with this name stays. Only the owner can read the new file. A link is followed, and its target
-//! is replaced. Pipes, devices and terminals are written directly, so what they got before a
-//! failure cannot be taken back.
+//! with this name stays. A file that is replaced keeps its permissions and, as far as this process
+//! may set them, its owner and group. Only the owner can read a file that did not exist. A link is
+//! followed, and its target is replaced. Pipes, devices and terminals are written directly, so what
+//! they got before a failure cannot be taken back.
 
-use std::fs::{self, File, OpenOptions, TryLockError};
+use std::fs::{self, File, OpenOptions, Permissions, TryLockError};
 use std::io::{self, Write};
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
@@ -65,6 +66,9 @@ impl NewFile {
     /// Syncs the file to disk, and gives it its name.
     pub fn keep(mut self) -> io::Result<()> {
         self.file.flush()?;
+        if let Some((_, target)) = &self.names {
+            copy_access(target, &self.file)?;
+        }
         // Some devices do not support this.
         let synced = self.file.sync_all();
         let Some((beside, target)) = &self.names else { return Ok(()) };
@@ -92,6 +96,37 @@ impl Drop for NewFile {
             let _ = fs::remove_file(beside);
         }
     }
+}
+
+/// Gives the new file the owner, group and permissions of the old one, if that exists.
+fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
+    const STICKY: u32 = 0o1000;
+    let Ok(old) = fs::metadata(old_path) else { return Ok(()) };
+    // In a directory such as /tmp, anyone could have created the file, in order to read a backup.
+    let directory = fs::metadata(folder_of(old_path))?;
+    if directory.mode() & STICKY != 0 && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid()) {
+        return Ok(());
+    }
+    // Only root may set the owner, but every member of a group may set that group.
+    let has_owner = fchown(new, Some(old.uid()), None).is_ok();
+    let has_group = fchown(new, None, Some(old.gid())).is_ok();
+    let mode = match (has_owner, has_group) {
+        (true, true) => old.mode() & 0o7777,
+        (false, true) => old.mode() & 0o777,
+        // The group of this process gets only what all users had.
+        (_, false) => (old.mode() & 0o707) | ((old.mode() & 0o007) << 3),
+    };
+    #[cfg(target_os = "linux")]
+    if has_group {
+        // With an ACL, the mode's bits for the group are the most that any entry may allow.
+        const ACL: &str = "system.posix_acl_access";
+        let mut acl = vec![0; 64 << 10];
+        if let Ok(length) = rustix::fs::getxattr(old_path, ACL, &mut acl[..]) {
+            rustix::fs::fsetxattr(new, ACL, &acl[..length], rustix::fs::XattrFlags::empty())?;
+        }
+    }
+    // Some file systems have one mode for all files, and refuse to set it.
+    if new.metadata()?.mode() & 0o7777 == mode { Ok(()) } else { new.set_permissions(Permissions::from_mode(mode)) }
 }
 
 fn folder_of(file: &Path) -> PathBuf {
@@ -150,7 +185,7 @@ fn remove_left(target: &Path) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::os::unix::fs::{PermissionsExt as _, symlink};
+    use std::os::unix::fs::{chown, symlink};
 
     fn folder(name: &str) -> PathBuf {
         let folder = std::env::temp_dir().join(format!("tenure-file-{name}-{}", std::process::id()));
@@ -169,7 +204,9 @@ mod tests {
     fn a_file_is_whole_private_and_alone() {
         let folder = folder("whole");
         let file = folder.join("backup");
-        fs::write(&file, "old").unwrap();
+        let mut first = NewFile::create(&file).unwrap();
+        first.write_all(b"old").unwrap();
+        first.keep().unwrap();
         // Two writers do not disturb each other, and the file of a killed one is removed later.
         fs::write(folder.join("backup.12-34.part"), "left").unwrap();
         fs::write(folder.join("backup.notes.part"), "notes").unwrap();
@@ -182,6 +219,23 @@ mod tests {
         assert_eq!(fs::read(&file).unwrap(), b"one");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
         assert_eq!(names(&folder), ["backup", "backup.notes.part"]);
+        fs::remove_dir_all(&folder).unwrap();
+    }
+
+    #[test]
+    fn a_file_that_is_replaced_keeps_its_mode_and_owner() {
+        let folder = folder("mode");
+        let file = folder.join("settings");
+        let access = || fs::metadata(&file).map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
+        fs::write(&file, "old").unwrap();
+        // Only root can do this.
+        let _ = chown(&file, Some(65_534), Some(65_534));
+        for mode in [0o644, 0o440, 0o2750] {
+            fs::set_permissions(&file, Permissions::from_mode(mode)).unwrap();
+            let before = access();
+            NewFile::create(&file).unwrap().keep().unwrap();
+            assert_eq!(access(), before, "{mode:o}");
+        }
         fs::remove_dir_all(&folder).unwrap();
     }
 

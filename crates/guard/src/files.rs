@@ -320,9 +320,11 @@ impl Fence {
         let file = rustix::fs::openat(&self.lock, staged, flags, Mode::from_raw_mode(0o666));
         let mut file = File::from(file.map_err(|error| displaced(with_path(&self.folder, error.into())))?);
         if let Ok(old) = target.metadata() {
+            // Only root may set the owner, but every member of a group may set that group.
+            let _ = fchown(&file, Some(old.uid()), None);
+            let _ = fchown(&file, None, Some(old.gid()));
+            // This comes last, because a change of the owner clears the setuid and setgid bits.
             file.set_permissions(old.permissions())?;
-            // Only root may change the owner. For others, the new file belongs to them.
-            let _ = fchown(&file, Some(old.uid()), Some(old.gid()));
         }
         file.write_all(content)?;
         Ok(file.sync_all()?)

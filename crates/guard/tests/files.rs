@@ -338,7 +338,9 @@ fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
     files::raise(guarded.file(), Token::new(34)).unwrap();
     assert!(!publish("33"));
     assert_eq!(guarded.content(), "by 33");
+    fs::set_permissions(guarded.file(), fs::Permissions::from_mode(0o640)).unwrap();
     assert!(publish("35"));
+    assert_eq!(guarded.file().metadata().unwrap().permissions().mode() & 0o777, 0o640);
     assert!(files::write(guarded.file(), Token::new(34), "late").unwrap_err().is_stale());
     // The token is empty, as in a shell that `tenure lock` has not started.
     assert!(!publish(""));

@@ -181,11 +181,15 @@ fn a_person_enables_access_control_and_stays_in() {
     assert!(admin.ok(&["access", "enable"]).contains("tenure login root"));
     admin.refused(&["put", "a", "2"], 77, "hint: `tenure login");
 
+    // A login must not be written to a file that everyone can read.
+    let contexts = admin.home.path().join("tenure/contexts.toml");
+    fs::create_dir_all(contexts.parent().unwrap()).unwrap();
+    fs::File::options().create(true).append(true).open(&contexts).unwrap();
+    fs::set_permissions(&contexts, fs::Permissions::from_mode(0o644)).unwrap();
     let mut terminal = admin.at_terminal("login root");
     terminal.answer("Password of root: ", "very secret\n");
     let (code, shown) = terminal.end();
     assert!(code == 0 && !shown.contains("secret"), "{code} {shown}");
-    let contexts = admin.home.path().join("tenure/contexts.toml");
     assert_eq!(fs::metadata(&contexts).unwrap().permissions().mode() & 0o777, 0o600);
     assert!(!fs::read_to_string(&contexts).unwrap().contains("secret"));
     admin.ok(&["put", "a", "2"]);

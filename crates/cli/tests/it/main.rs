@@ -20,6 +20,7 @@ mod counter;
 mod elect;
 mod etcd;
 mod faces;
+mod files;
 mod formats;
 mod gate;
 mod http;
