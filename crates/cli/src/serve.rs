@@ -397,8 +397,10 @@ pub(crate) fn run(command: ServeCommand) -> Done {
 
 fn run_dev(args: &ServeArgs) -> Done {
     let data = temp_data()?;
-    let config =
+    let mut config =
         Config { data_dir: data.path(), cluster: Vec::new(), join: None, fsync: false, ..config(args.clone())? };
+    // A worker that a test has left running must not delay the next test.
+    config.front.stop_grace = Duration::from_millis(20);
     let args = ServeArgs { data_dir: data.path(), ..args.clone() };
     run_member(config, async |server: &Server| {
         server.ready().await;

@@ -15,6 +15,7 @@ use crate::common::{
     COMMAND_TIMEOUT, LIMIT, Server, TENURE, assert_fast, ended, free_address, hearing, http, isolated, json, ok,
     refused, run, wait_for,
 };
+use crate::supervise::{Process, tenure_at};
 
 #[test]
 fn the_first_lines_say_what_it_is_and_where() {
@@ -190,6 +191,18 @@ fn a_dev_server_is_empty_and_leaves_nothing_behind() {
         assert_eq!(entries(temp.path()), 1);
         assert_eq!((server.stop(signal), entries(temp.path())), (Some(0), 0), "{signal:?}");
     }
+}
+
+#[test]
+fn a_dev_server_stops_without_waiting_for_open_calls() {
+    let temp = tempfile::tempdir().unwrap();
+    let server = DevServer::start(temp.path(), &[]);
+    ok(&server.address, &["queue", "configure", "q"]);
+    let _worker = Process::start(tenure_at(&server.address).args(["queue", "work", "q", "true"]));
+    wait_for("the worker", || json(&server.address, &["queue", "list"])["queues"][0]["receivers"] == "1");
+    let began = Instant::now();
+    assert_eq!((server.stop(None), entries(temp.path())), (Some(0), 0));
+    assert_fast("the stop", began.elapsed(), Duration::from_secs(1));
 }
 
 #[test]
