@@ -580,20 +580,20 @@ pub fn percent_decoded(text: &str) -> Cow<'_, str> {
     percent_decode(text.as_bytes()).decode_utf8().unwrap_or(Cow::Borrowed(text))
 }
 
-/// Returns the value of a field of a form, without decoding it. The form may contain files.
+/// Returns the decoded value of a field of a form. The form may contain files.
 #[must_use]
 pub fn form_field(media: &str, body: &[u8], name: &str) -> Option<String> {
     let value = match parts_of(media, body) {
         Some(parts) => {
-            parts.into_iter().find(|(head, _)| parameter(head, "name").as_deref() == Some(name.as_bytes()))?.1
+            parts.into_iter().find(|(head, _)| parameter(head, "name").as_deref() == Some(name.as_bytes()))?.1.to_vec()
         }
         None => body.split(|byte| *byte == b'&').find_map(|field| {
             let end = field.iter().position(|byte| *byte == b'=')?;
             let is_meant = percent_decoded(std::str::from_utf8(&field[..end]).ok()?) == name;
-            is_meant.then_some(&field[end + 1..])
+            is_meant.then(|| form_decoded(&field[end + 1..]))
         })?,
     };
-    String::from_utf8(value.to_vec()).ok()
+    String::from_utf8(value).ok()
 }
 
 /// Returns a parameter from the headers of a part, such as its `name`.
@@ -853,7 +853,7 @@ mod tests {
         {
             assert_eq!(percent_decoded(text), plain);
         }
-        assert_eq!(form_field("", b"x&a%5Bb%5D=1%2B&a=2", "a[b]").as_deref(), Some("1%2B"));
+        assert_eq!(form_field("", b"x&a%5Bb%5D=1%2B&a=2", "a[b]").as_deref(), Some("1+"));
     }
 
     #[test]

@@ -204,10 +204,8 @@ impl Gate {
             }
             _ => Caller::of(route, &parts.headers, &in_query),
         };
-        // If the route sets another place for the key, the operator knows that the ids there are
-        // unique.
-        let is_drawn = matches!(&route.key, KeyLocation::Header(name) if name.as_str().contains("idempotency"));
-        if caller.name.as_deref() == Some(GUEST) && is_drawn {
+        // The ids of events may be short, because a single provider chooses all of them.
+        if caller.name.as_deref() == Some(GUEST) && !is_event {
             check_guest_key(&key).map_err(|why| Refusal::malformed(why).answer())?;
         }
         let scope = |caller: &str| self.scope(route, &parts, caller, &address);
@@ -821,7 +819,8 @@ fn key_in_body(parts: &Parts, body: &[u8], pointer: &str) -> Result<Option<Strin
             form_field(media.unwrap_or_default(), body, &pointer[1..])
         }
     };
-    let Some(key) = key else { return Ok(None) };
+    // As in a header, spaces around a key do not count.
+    let Some(key) = key.map(|key| key.trim().to_owned()) else { return Ok(None) };
     tenure_client::http::check_key(&key).map_err(|why| format!("`{pointer}`: {why}"))?;
     Ok(Some(key))
 }

@@ -381,8 +381,10 @@ fn a_route_names_where_the_key_is() {
         match = 'POST /hooks/php'
         key = '/data[id]'";
     let gate = Gate::with(&app, settings);
-    let deliver =
-        |path: &str, headers: &str, body: &str| gate.ask(&format!("POST /hooks{path}"), headers, body).summary();
+    // Without credentials, these ids would be too short.
+    let deliver = |path: &str, headers: &str, body: &str| {
+        gate.ask(&format!("POST /hooks{path}"), &format!("Authorization: Bearer provider\r\n{headers}"), body).summary()
+    };
     // Each delivery has another time and signature.
     let json = "Content-Type: application/json\r\n";
     let signed = |n: u32| format!("{json}Webhook-Timestamp: {n}\r\nWebhook-Signature: v1,{n}\r\n");
@@ -417,6 +419,50 @@ fn a_route_names_where_the_key_is() {
         let result = || deliver(path, &format!("Content-Type: {kind}\r\n"), body);
         assert_eq!([result(), result()], [format!("201 charge {}", n + 8), format!("201 charge {}, again", n + 8)]);
     }
+}
+
+/// All guests share one scope, so two of them with the same key would get the same response.
+#[test]
+fn the_key_of_a_guest_must_be_random_wherever_it_is() {
+    let app = App::charging();
+    let settings = "
+        [[route]]
+        match = 'POST /field'
+        key = '/token'
+        [[route]]
+        match = 'POST /header'
+        key = 'X-Booking'
+        [[route]]
+        match = 'POST /hook'
+        key = '/token'
+        profile = 'webhook'
+        caller = 'header:X-Shop'";
+    let gate = Gate::with(&app, settings);
+    let post = |path: &str, header: &str, body: &str| {
+        gate.ask(&format!("POST {path}"), &format!("{header}\r\n"), body).summary()
+    };
+    let json = |path, value: &str| post(path, "Content-Type: application/json", &format!("{{\"token\":{value}}}"));
+    let everywhere = |key: &str| {
+        let encoded: String = key.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let parts = format!("{}--B--\r\n", part("token", key));
+        [
+            json("/field", &format!("\"{key}\"")),
+            post("/field", "Content-Type: application/x-www-form-urlencoded", &format!("token={encoded}")),
+            post("/field", "Content-Type: multipart/form-data; boundary=B", &parts),
+            post("/header", &format!("X-Booking: {key}"), ""),
+        ]
+    };
+    for key in ["17", "abc123", "1234            ", "None", "[object Object]", "{{ booking_token }}"] {
+        assert_eq!(everywhere(key), ["400 key-malformed"; 4], "{key}");
+    }
+    assert_eq!([json("/field", "0"), json("/field", "1798357000000")], ["400 key-malformed"; 2]);
+    assert_eq!([json("/hook", "\"undefined\""), json("/hook", "\"null\"")], ["400 key-malformed"; 2]);
+    assert_eq!(app.runs(), 0);
+    assert_eq!([json("/hook", "17"), json("/hook", "17")], ["201 charge 1", "201 charge 1, again"]);
+    let key = "8f14e45f-ceea-467f";
+    // Both forms have the same key as the JSON document, but another content.
+    assert_eq!(everywhere(key), ["201 charge 2", "422 mismatch", "422 mismatch", "201 charge 3"]);
+    assert_eq!(json("/field", &format!("\"{key}\"")), "201 charge 2, again");
 }
 
 /// A provider sends an event until it gets 2xx, and signs each attempt again. Meanwhile the service
