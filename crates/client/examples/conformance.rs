@@ -84,6 +84,9 @@ fn describe(failure: &(dyn std::error::Error + Send + Sync + 'static)) -> Value 
     let cause = match failure.downcast_ref() {
         Some(RunError::Service(error)) => Some(error),
         Some(RunError::Work(error)) => error.downcast_ref(),
+        Some(RunError::Failed { status, output, .. }) => {
+            return json!({"kind": "failed", "status": status, "output": output.as_deref().map(String::from_utf8_lossy)});
+        }
         _ => failure.downcast_ref::<Error>(),
     };
     let kind = match cause {
@@ -178,15 +181,21 @@ impl Driver {
                     _ => OnDeath::Ask,
                 };
                 let records = client.idempotent("").attempt_ttl(time("ttl_ms")).on_death(on_death);
+                let records = records.retention(time("retention_ms"));
                 let effect = |_| async {
                     sleep(time("work_ms")).await;
                     if args["unknown"] == true {
                         return Err(Error::Unknown { request: "once", why: "as requested".to_owned() }.into());
                     }
-                    Ok(StoredResult::new(text("result")))
+                    Ok(StoredResult::new(text("result").repeat(usize::try_from(number("repeat").max(1))?)))
                 };
-                let ran = records.run(&text("key"), effect).await?;
-                Ok(json!({"result": String::from_utf8_lossy(&ran.result.body), "ran": !ran.replayed}))
+                let ran = records.run(text("key"), effect).await?;
+                let result = String::from_utf8_lossy(&ran.result.body);
+                Ok(json!({"result": result, "ran": !ran.replayed, "unconfirmed": ran.unconfirmed}))
+            }
+            "once.json" => {
+                let ran = client.idempotent("").run_json(text("key"), |_| async { Ok(args["result"].clone()) }).await?;
+                Ok(json!({"result": ran.result, "ran": !ran.replayed}))
             }
             "idempotent" => pay(&client, args).await,
             "enqueue" => Ok(json!({"id": client.queue(text("queue")).enqueue(text("body")).await?.id})),

@@ -30,10 +30,13 @@ use crate::clock::{BootTime, millis};
 use crate::declare::{FromWire, either, mirror, setters, unless_zero};
 use crate::error::{Code, Error, Outcome, Problem};
 use crate::lease::{LeaseTiming, LostReason};
+use crate::once_key::check_once_key;
 use crate::requests::{RequestId, random_name};
 
 /// The largest body that is stored. Of a larger one, a replay has only the size and a digest.
 pub const BODY_BYTES_MAX: usize = 256 << 10;
+/// The longest [retention](Idempotent::retention): 100 years.
+pub const FOREVER: Duration = Duration::from_millis(3_155_760_000_000);
 /// The shortest lease of an attempt.
 const TTL_MIN: Duration = Duration::from_secs(1);
 /// Pause before a new wait if the answer to the last one was lost.
@@ -122,8 +125,8 @@ impl StoredResult {
         Self { status, ..self }
     }
 
-    /// The result without its headers and body, which the service refused to store.
-    fn noted(&self) -> Self {
+    /// The result without its headers and body, which cannot be stored.
+    pub(crate) fn noted(&self) -> Self {
         let not_retained = self.not_retained.clone().or_else(|| Some(size_and_digest(&self.body)));
         let Self { status, replaceable, .. } = *self;
         Self { status, not_retained, replaceable, ..Self::default() }
@@ -275,18 +278,16 @@ pub struct Idempotent {
 
 /// The outcome of [`Idempotent::run`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ran {
+pub struct Ran<T = StoredResult> {
     /// The result of the work.
-    pub result: StoredResult,
+    pub result: T,
     /// The result was stored earlier, and nothing ran now.
     pub replayed: bool,
-    /// The work failed permanently, now or earlier.
-    pub failed: bool,
-    /// The work may never have been done; see [`OnDeath::Skip`].
+    /// The work may never have been done, and the result is empty; see [`OnDeath::Skip`].
     pub unconfirmed: bool,
 }
 
-type BoxError = Box<dyn std::error::Error + Send + Sync>;
+pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How work reports that it failed.
 #[derive(Debug)]
@@ -295,7 +296,7 @@ pub enum Failure {
     Retryable(BoxError),
     /// The work may have been done, so [`Idempotent::on_death`] decides what the next caller gets.
     Unknown(BoxError),
-    /// The work failed permanently. This result is stored and replayed.
+    /// The work failed permanently. This and all later callers get [`RunError::Failed`].
     Final(StoredResult),
 }
 
@@ -325,6 +326,40 @@ pub enum RunError {
     /// The work failed, and no result is stored.
     #[error("{0}")]
     Work(BoxError),
+    /// The work failed permanently: it returned [`Failure::Final`], or a command under `tenure
+    /// once` failed.
+    #[error("the work has failed permanently with status {status}, and will not run again")]
+    Failed {
+        /// The status of the stored result, such as an exit code.
+        status: u32,
+        /// Its body. `None` if it was not retained.
+        output: Option<Bytes>,
+        /// The failure was stored earlier, and nothing ran now.
+        replayed: bool,
+    },
+    /// The work counts as done because its attempt died with [`OnDeath::Skip`], so it has no result
+    /// of the requested type.
+    #[error("the work counts as done, but its attempt died: it has no result, and may never have run")]
+    Unconfirmed,
+    /// The work is done, but its stored result does not have the requested type.
+    #[error("the work is done, but its stored result has another type: {0}")]
+    Decode(BoxError),
+}
+
+impl RunError {
+    /// A failure remains a failure after its output is gone.
+    fn of_begin(error: Error) -> Self {
+        let is_failure = |problem: &&Problem| {
+            problem.code == Code::ResultNotRetained && problem.facts.get("failed").is_some_and(|it| it == "true")
+        };
+        let Some(problem) = error.problem().filter(is_failure) else { return Self::Service(error) };
+        let status = problem.number("status").and_then(|status| u32::try_from(status).ok()).unwrap_or_default();
+        Self::Failed { status, output: None, replayed: true }
+    }
+
+    fn failed(result: StoredResult, replayed: bool) -> Self {
+        Self::Failed { status: result.status, output: Some(result.body), replayed }
+    }
 }
 
 impl Client {
@@ -345,8 +380,8 @@ setters! { impl Idempotent;
     /// The lease of an attempt, which heartbeats extend: 1 s to 1 h, 60 s by default.
     fn attempt_ttl(it, ttl: Duration) { it.request.attempt_ttl_ms = unless_zero(millis(ttl)) }
 
-    /// How long the result is stored after its completion: 1 minute to 100 years, 30 days by
-    /// default.
+    /// How long the result is stored after its completion: 1 minute to [`FOREVER`], 30 days by
+    /// default. A longer retention in a later call extends it, and no call shortens it.
     fn retention(it, retention: Duration) { it.request.retention_ms = unless_zero(millis(retention)) }
 
     /// How long the key is remembered after its completion, if that is longer than the result is
@@ -498,24 +533,30 @@ impl Idempotent {
     /// result. If another attempt replaces this one, `work` is cancelled. A retryable failure frees
     /// the key at once.
     ///
+    /// The key is text, an integer, a UUID, or any other id that implements `Display`. Keys that
+    /// were made by mistake are refused ([`check_once_key`]).
+    ///
     /// The result is sent until a member has stored it, even if none can be reached for a long
     /// time. If the service refuses the result (see [`StoredResult`]), the work still counts as
     /// done: this call returns the result, and later callers get [`Code::ResultNotRetained`].
     ///
     /// # Errors
     /// The errors of [`Idempotent::begin`], and [`RunError::InFlight`] if another caller runs the
-    /// work for longer than [`Idempotent::wait`].
-    pub async fn run<F, Fut>(&self, key: &str, work: F) -> Result<Ran, RunError>
+    /// work for longer than [`Idempotent::wait`]. [`RunError::Failed`] if the work has failed
+    /// permanently, now or earlier.
+    pub async fn run<F, Fut>(&self, key: impl fmt::Display, work: F) -> Result<Ran, RunError>
     where
         F: FnOnce(Attempt) -> Fut,
         Fut: Future<Output = Result<StoredResult, Failure>>,
     {
-        let attempt = match self.begin(key).await? {
+        let key = &*key.to_string();
+        check_once_key(key)?;
+        let attempt = match self.begin(key).await.map_err(RunError::of_begin)? {
             Begun::Granted(attempt) => attempt,
             Begun::InFlight(flight) => return Err(RunError::InFlight(flight)),
-            Begun::Replay(replay) => {
-                let Replay { result, failed, unconfirmed, .. } = replay;
-                return Ok(Ran { result, replayed: true, failed, unconfirmed });
+            Begun::Replay(Replay { result, failed: true, .. }) => return Err(RunError::failed(result, true)),
+            Begun::Replay(Replay { result, unconfirmed, .. }) => {
+                return Ok(Ran { result, replayed: true, unconfirmed });
             }
         };
         let outcome = tokio::select! {
@@ -539,8 +580,14 @@ impl Idempotent {
                 return Err(RunError::Work(error));
             }
         };
+        if result.body.len() > BODY_BYTES_MAX {
+            tracing::warn!(key, size = result.body.len(), "a result is too large to store: later callers get an error");
+        }
         attempt.deliver(&result, failed).await?;
-        Ok(Ran { result, replayed: false, failed, unconfirmed: false })
+        if failed {
+            return Err(RunError::failed(result, false));
+        }
+        Ok(Ran { result, replayed: false, unconfirmed: false })
     }
 
     /// Stores a finished result, or returns the record that exists.
@@ -557,9 +604,12 @@ impl Idempotent {
     /// ```
     ///
     /// # Errors
-    /// Those of [`Idempotent::begin`]; [`Code::InFlight`] if an attempt is running.
-    pub async fn store(&self, key: &str, result: StoredResult) -> Result<v1::IdempotencyOnceReply, Error> {
-        self.client.change(self.once(key, result)).await
+    /// Those of [`Idempotent::begin`] and [`check_once_key`]; [`Code::InFlight`] if an attempt is
+    /// running.
+    pub async fn store(&self, key: impl fmt::Display, result: StoredResult) -> Result<v1::IdempotencyOnceReply, Error> {
+        let key = key.to_string();
+        check_once_key(&key)?;
+        self.client.change(self.once(&key, result)).await
     }
 
     pub(crate) fn once(&self, key: &str, result: StoredResult) -> v1::IdempotencyOnceRequest {

@@ -38,6 +38,9 @@
 //! Endpoints that begin with `https://` use TLS. [`TlsOptions`] sets the certificate authority and
 //! the certificate of this client. If the service has users, set [`ClientOptions::user`] or
 //! [`ClientOptions::token`]. The client logs in automatically, and again when its login expires.
+//!
+//! Optional features: `json` stores results of any serde type, `tower` adds idempotency keys to
+//! axum and other tower services, and `testing` starts an empty server for each of your tests.
 
 #![warn(missing_docs)]
 #![cfg_attr(test, allow(clippy::unwrap_used))]
@@ -59,6 +62,8 @@ mod hints;
 #[cfg(feature = "http")]
 pub mod http;
 mod idempotent;
+#[cfg(feature = "json")]
+mod json_result;
 mod kv;
 pub mod lease;
 mod lock;
@@ -73,6 +78,8 @@ mod requests;
 mod reservation;
 mod session;
 mod stream;
+#[cfg(feature = "testing")]
+pub mod testing;
 #[cfg(feature = "tower")]
 pub mod tower;
 mod txn;
@@ -93,8 +100,8 @@ pub use error::{Code, Error, Holder, Outcome, Problem};
 #[doc(hidden)]
 pub use grpc::Proof;
 pub use idempotent::{
-    Attempt, BODY_BYTES_MAX, Begun, BodySink, Checkpoint, Decision, Failure, Fingerprint, Idempotent, InFlight, Ran,
-    Replay, RunError, StoredResult, derive,
+    Attempt, BODY_BYTES_MAX, Begun, BodySink, Checkpoint, Decision, FOREVER, Failure, Fingerprint, Idempotent,
+    InFlight, Ran, Replay, RunError, StoredResult, derive,
 };
 pub use kv::{Delete, DeleteReply, Get, LockProof, Put, PutReply, Range, RangeReply};
 pub use lease::{LeaseState, LeaseTiming, LostReason};

@@ -65,6 +65,15 @@ mod tests {
     use super::*;
 
     #[test]
+    fn keys_follow_the_rule_of_all_languages() {
+        let shared = include_str!("../../../tests/conformance/idempotency.json");
+        let shared: serde_json::Value = serde_json::from_str(shared).unwrap();
+        for example in shared["once_keys"].as_array().unwrap() {
+            assert_eq!(check_once_key(example["key"].as_str().unwrap()).is_ok(), example["valid"], "{example}");
+        }
+    }
+
+    #[test]
     fn a_refusal_names_the_likely_mistake() {
         for (key, mistake) in [
             (" ", "is empty"),

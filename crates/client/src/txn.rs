@@ -23,6 +23,7 @@ use crate::declare::{awaitable, setters};
 use crate::error::Error;
 use crate::idempotent::{Attempt, Idempotent, StoredResult};
 use crate::kv::LockProof;
+use crate::once_key::check_once_key;
 use crate::queue::{Delivery, NewJob};
 use crate::reservation::{Reservation, Reserve};
 
@@ -233,7 +234,8 @@ impl Step {
     }
 
     /// Steps that run once: if the record of the key is new, it is stored with them. If it exists,
-    /// they are skipped, and the rest of the transaction still commits.
+    /// they are skipped, and the rest of the transaction still commits. The key must pass
+    /// [`check_once_key`].
     #[must_use]
     pub fn once<S: Into<Self>>(records: &Idempotent, key: &str, steps: impl IntoIterator<Item = S>) -> Self {
         let ops = steps.into_iter().map(|step| step.into().into_wire()).collect();
@@ -318,6 +320,11 @@ setters! { impl Transaction<'_>;
 
 impl Transaction<'_> {
     async fn run(self) -> Result<v1::TxnRunReply, Error> {
+        for step in self.request.then.iter().chain(&self.request.otherwise) {
+            if let Some(Op::Once(v1::TxnOnce { record: Some(record), .. })) = &step.op {
+                check_once_key(&record.key)?;
+            }
+        }
         self.client.change(self.request).await
     }
 }

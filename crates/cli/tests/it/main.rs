@@ -38,6 +38,8 @@ mod recipes;
 mod refusals;
 mod reserve;
 mod rust_client;
+mod rust_once;
+mod rust_testing;
 mod schedule;
 mod serve;
 mod service;

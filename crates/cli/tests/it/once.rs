@@ -385,7 +385,7 @@ async fn the_library_runs_work_once() {
     let mut fresh = 0;
     for run in runs {
         let ran = within_limit(run).await.unwrap();
-        assert_eq!((ran.result.status, &ran.result.body[..], ran.failed), (201, &b"receipt"[..], false));
+        assert_eq!((ran.result.status, &ran.result.body[..]), (201, &b"receipt"[..]));
         fresh += u64::from(!ran.replayed);
     }
     assert_eq!((fresh, ran.load(Ordering::SeqCst)), (1, 1));

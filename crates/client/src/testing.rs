@@ -1,0 +1,135 @@
+//! An empty server for each test of an application (feature `testing`).
+//!
+//! ```no_run
+//! # async fn example() {
+//! let server = tenure_client::testing::TestServer::start().await;
+//! server.client().put("colour", "green").await.unwrap();
+//! # }
+//! ```
+//!
+//! Each server has its own port and a temporary directory, so tests can run in parallel. It ignores
+//! the `TENURE_*` variables of the developer, and ends with its test, even if the test is killed.
+//! For a child process, set `TENURE_ENDPOINTS` to [`TestServer::endpoint`].
+//!
+//! The program is `TENURE_BINARY`, else a `tenure` that Cargo has built beside the test, else
+//! `tenure` on the `PATH`.
+
+use std::env;
+use std::path::PathBuf;
+use std::process::Stdio;
+use std::time::Duration;
+
+use tenure_wire::tenure::v1;
+use tokio::io::{AsyncBufReadExt as _, BufReader};
+use tokio::process::{Child, Command};
+use tokio::time::timeout;
+
+use crate::client::{Client, ClientOptions};
+
+/// The limit for the start and for each call. It is generous, because CI machines stall.
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A server that runs until this is dropped. Its methods panic instead of returning errors.
+#[derive(Debug)]
+pub struct TestServer {
+    endpoint: String,
+    client: Client,
+    /// Dropping this closes the standard input of the server, which then deletes its data and ends.
+    _process: Child,
+}
+
+impl TestServer {
+    /// Starts an empty server, and waits until it is ready.
+    ///
+    /// # Panics
+    /// If the program is not found or does not start.
+    pub async fn start() -> Self {
+        let program = program();
+        let mut command = Command::new(&program);
+        command.args(["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"]);
+        for (name, _) in env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"TENURE_")) {
+            command.env_remove(name);
+        }
+        let started = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
+        let mut process = started.unwrap_or_else(|error| {
+            panic!("cannot run `{}`: {error}. Install Tenure, or set TENURE_BINARY to its path", program.display())
+        });
+        // Unlike inherited output, this is only shown if the test fails.
+        let mut log = BufReader::new(process.stderr.take().expect("it is piped")).lines();
+        let logging = tokio::spawn(async move {
+            while let Ok(Some(line)) = log.next_line().await {
+                eprintln!("tenure: {line}");
+            }
+        });
+        let mut output = BufReader::new(process.stdout.take().expect("it is piped")).lines();
+        let line = timeout(TIMEOUT, output.next_line()).await.expect("the server did not start in time");
+        let Ok(Some(endpoint)) = line else {
+            let _ = timeout(TIMEOUT, logging).await;
+            panic!("`{} serve --dev` ended before it was ready: see its log above", program.display());
+        };
+        let client = Client::with_options([&endpoint], ClientOptions::default().timeout(TIMEOUT));
+        Self { client: client.expect("the server prints its address"), endpoint, _process: process }
+    }
+
+    /// The address of the server, such as `127.0.0.1:40321`.
+    #[must_use]
+    pub fn endpoint(&self) -> &str {
+        &self.endpoint
+    }
+
+    /// A client of the server.
+    #[must_use]
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+
+    /// Ends the running attempt at a key, in any scope, as if its worker had died and its lease had
+    /// expired. Drop or abort the work first: work that continues can still store its result.
+    ///
+    /// # Panics
+    /// If no attempt at the key is running.
+    pub async fn expire_attempt(&self, key: impl std::fmt::Display) {
+        let key = key.to_string();
+        let page = |after, limit| v1::IdempotencyListRequest {
+            all_scopes: true,
+            state: "running".to_owned(),
+            after,
+            limit: Some(limit),
+            ..Default::default()
+        };
+        let running = self.client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await;
+        let mut found = false;
+        for record in running.expect("the server responds") {
+            let records = self.client.idempotent(record.scope);
+            // Let the server compare the keys, because their fields may be in any order.
+            if records.get(&key).await.is_ok_and(|meant| meant.key == record.key) {
+                records.attempt(&key, record.attempt).abandon().await.expect("the attempt is still running");
+                found = true;
+            }
+        }
+        assert!(found, "no attempt at the key `{key}` is running");
+    }
+
+    /// Takes a lock away from all its holders, as if their sessions had expired. The server refuses
+    /// their tokens at once, and [`LockGuard::lost`](crate::LockGuard::lost) returns soon after.
+    ///
+    /// # Panics
+    /// If the lock is free.
+    pub async fn revoke_lock(&self, name: &str) {
+        let holders = self.client.lock_info(name).await.expect("the server responds").holders;
+        assert!(!holders.is_empty(), "the lock `{name}` is not held");
+        // Readers may share a token.
+        for expected_token in holders.iter().map(|holder| holder.token).collect::<std::collections::BTreeSet<_>>() {
+            let (name, reason) = (name.to_owned(), "revoked by a test".to_owned());
+            let request = v1::LockForceReleaseRequest { name, expected_token, reason, ..Default::default() };
+            self.client.change(request).await.expect("the lock is still held");
+        }
+    }
+}
+
+fn program() -> PathBuf {
+    // Tests are in `target/debug/deps`, and programs in `target/debug`.
+    let built = || Some(env::current_exe().ok()?.parent()?.with_file_name("tenure")).filter(|path| path.is_file());
+    let given = env::var_os("TENURE_BINARY").filter(|path| !path.is_empty());
+    given.map(PathBuf::from).or_else(built).unwrap_or_else(|| "tenure".into())
+}
