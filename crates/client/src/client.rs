@@ -109,7 +109,7 @@ setters! { impl ClientOptions;
     fn on_answer(it, listener: fn(&'static str, Vec<u8>)) { it.on_answer = Some(listener) }
 
     /// Called with the reason if no server has answered for a second, and with `None` when one
-    /// answers again. For programs that keep trying.
+    /// answers again. For programs that keep trying. Workers then do not log outages themselves.
     fn on_outage(it, listener: fn(Option<&str>)) { it.on_outage = Some(listener) }
 
     /// The user of this client, if the service has users. The client logs in before its first call,
@@ -293,6 +293,11 @@ impl Client {
     /// Remembers that no endpoint has answered.
     pub(crate) fn no_member_answered(&self, why: &str) {
         self.inner.outage.failed(why);
+    }
+
+    /// The reason of the current outage, unless [`ClientOptions::on_outage`] reports it.
+    pub(crate) fn unreported_outages(&self) -> watch::Receiver<Option<String>> {
+        self.inner.outage.unreported()
     }
 
     /// Remembers that an endpoint has answered.

@@ -3,6 +3,8 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
+
 /// Shorter outages are not reported, such as a restart or an election.
 const REPORTED_AFTER: Duration = Duration::from_secs(1);
 
@@ -16,6 +18,8 @@ pub(crate) struct Outage {
     listener: Option<Listener>,
     reported_after: Duration,
     now: Mutex<Option<Since>>,
+    /// The reason, from the first failure until the next response. Only set without a listener.
+    reason: watch::Sender<Option<String>>,
 }
 
 #[derive(Debug)]
@@ -26,12 +30,20 @@ struct Since {
 
 impl Outage {
     pub(crate) fn new(listener: Option<Listener>) -> Self {
-        Self { listener, reported_after: REPORTED_AFTER, now: Mutex::new(None) }
+        Self { listener, reported_after: REPORTED_AFTER, now: Mutex::new(None), reason: watch::Sender::default() }
+    }
+
+    /// The outages that no listener reports.
+    pub(crate) fn unreported(&self) -> watch::Receiver<Option<String>> {
+        self.reason.subscribe()
     }
 
     /// No endpoint has answered a request.
     pub(crate) fn failed(&self, why: &str) {
-        let Some(listener) = self.listener else { return };
+        let Some(listener) = self.listener else {
+            self.reason.send_replace(Some(why.to_owned()));
+            return;
+        };
         let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
         let since = now.get_or_insert_with(|| Since { first: Instant::now(), is_reported: false });
         if !since.is_reported && since.first.elapsed() >= self.reported_after {
@@ -42,7 +54,10 @@ impl Outage {
 
     /// An endpoint has answered.
     pub(crate) fn over(&self) {
-        let Some(listener) = self.listener else { return };
+        let Some(listener) = self.listener else {
+            self.reason.send_if_modified(|reason| reason.take().is_some());
+            return;
+        };
         let ended = self.now.lock().unwrap_or_else(PoisonError::into_inner).take();
         if ended.is_some_and(|since| since.is_reported) {
             listener(None);

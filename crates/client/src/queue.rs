@@ -14,7 +14,7 @@
 use std::collections::BTreeMap;
 use std::future::IntoFuture;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
@@ -382,7 +382,8 @@ impl Delivery {
         v1::JobReceipt { id: self.job.id.clone(), token: self.job.token, ..Default::default() }
     }
 
-    /// Acknowledges the job: it is done.
+    /// Acknowledges the job: it is done. This counts even after the deadline, unless the job was
+    /// delivered again.
     ///
     /// # Errors
     /// FENCED if another delivery has replaced this one: then the work may be done twice. Also the
@@ -412,7 +413,8 @@ impl Delivery {
     /// # Errors
     /// FENCED if another delivery has replaced this one, and the errors of every change.
     pub async fn nack(&self, failed: impl Into<Failed>) -> Result<(), Error> {
-        let (id, token, Failed { reason, end }) = (self.job.id.clone(), self.job.token, failed.into());
+        let failed = failed.into();
+        let (id, token, reason, end) = (self.job.id.clone(), self.job.token, failed.reason(), failed.end);
         let (delay_ms, dead) = match end {
             Ending::Retry(delay) => (delay.map(millis), false),
             Ending::Reject => (None, true),
@@ -427,12 +429,15 @@ impl Delivery {
 }
 
 /// What happens to a job whose attempt has failed. Texts and errors mean another attempt after the
-/// backoff of the queue.
-#[derive(Clone, Debug, PartialEq, Eq)]
+/// backoff of the queue. The job stores the error with its causes.
+#[derive(Clone, Debug)]
 pub struct Failed {
-    reason: String,
+    /// `None` if the job is only released.
+    pub(crate) error: Option<Arc<DynError>>,
     pub(crate) end: Ending,
 }
+
+pub(crate) type DynError = dyn std::error::Error + Send + Sync;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
@@ -445,32 +450,45 @@ pub(crate) enum Ending {
 impl Failed {
     /// Another attempt after the backoff of the queue.
     #[must_use]
-    pub fn retry(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), end: Ending::Retry(None) }
+    pub fn retry(reason: impl Into<Box<DynError>>) -> Self {
+        Self { error: Some(reason.into().into()), end: Ending::Retry(None) }
     }
 
     /// Another attempt after this time.
     #[must_use]
-    pub fn retry_in(delay: Duration, reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), end: Ending::Retry(Some(delay)) }
+    pub fn retry_in(delay: Duration, reason: impl Into<Box<DynError>>) -> Self {
+        Self { error: Some(reason.into().into()), end: Ending::Retry(Some(delay)) }
     }
 
     /// No attempt can succeed: the job becomes a dead letter.
     #[must_use]
-    pub fn reject(reason: impl Into<String>) -> Self {
-        Self { reason: reason.into(), end: Ending::Reject }
+    pub fn reject(reason: impl Into<Box<DynError>>) -> Self {
+        Self { error: Some(reason.into().into()), end: Ending::Reject }
     }
 
     /// The job cannot be done now. It goes behind the others, after a pause that grows each time.
     /// This does not count as an attempt.
     #[must_use]
     pub fn release() -> Self {
-        Self { reason: String::new(), end: Ending::Release }
+        Self { error: None, end: Ending::Release }
     }
 
     /// The worker is stopping. This does not count as an attempt, and the job is delivered next.
     pub(crate) fn put_back() -> Self {
-        Self { reason: String::new(), end: Ending::PutBack }
+        Self { error: None, end: Ending::PutBack }
+    }
+
+    /// The error and its causes in one line.
+    pub(crate) fn reason(&self) -> String {
+        let Some(error) = &self.error else { return String::new() };
+        let mut reason = error.to_string();
+        for cause in std::iter::successors(error.source(), |cause| cause.source()).map(ToString::to_string) {
+            // Many errors already print their cause.
+            if !reason.ends_with(&cause) {
+                reason = format!("{reason}: {cause}");
+            }
+        }
+        reason
     }
 
     /// Whether the handler has decided what happens to the job. Other failures may be a result of
@@ -480,8 +498,8 @@ impl Failed {
     }
 }
 
-impl<E: ToString> From<E> for Failed {
+impl<E: Into<Box<DynError>>> From<E> for Failed {
     fn from(reason: E) -> Self {
-        Self::retry(reason.to_string())
+        Self::retry(reason)
     }
 }

@@ -2,18 +2,24 @@
 //!
 //! - It extends the delivery while the handler runs, and drops the handler if the delivery is lost
 //!   or the job is cancelled.
-//! - It repeats its report until a member answers.
+//! - It repeats its report until a member answers. It acknowledges a job that succeeded even if the
+//!   delivery is lost, because that still counts unless the job was delivered again.
+//! - It logs errors and panics of the handler, and the start and end of an outage, with `tracing`.
 //! - To stop, it takes no new jobs, waits for the running ones, and then returns.
 
+use std::any::Any;
 use std::fmt;
 use std::future::{Future, IntoFuture as _};
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use tokio::sync::watch;
+use tenure_wire::tenure::v1;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -21,7 +27,7 @@ use crate::client::until_answered;
 use crate::clock::{BootTime, millis};
 use crate::declare::setters;
 use crate::error::{Code, Error, Problem};
-use crate::queue::{Delivery, Ending, Failed, Queue, Receive, WAIT_MAX, leave};
+use crate::queue::{Delivery, DynError, Ending, Failed, Queue, Receive, WAIT_MAX, leave};
 use crate::requests::{jitter, random_name};
 
 /// Pauses of a worker whose server cannot be reached. They double from the first value to the
@@ -38,9 +44,10 @@ impl Queue {
     /// Creates a worker that runs `handler` for each job. Configure it, then call
     /// [`Work::run_until`].
     ///
-    /// `Ok` acknowledges the job. `Err` decides what happens to it: a text is the reason for
-    /// another attempt. The delivery is extended while the handler runs. If the delivery is lost or
-    /// the job is cancelled, the handler is dropped at its next `.await`.
+    /// `Ok` acknowledges the job. `Err` decides what happens to it: an error or a panic means
+    /// another attempt, and is logged with `tracing`. The delivery is extended while the handler
+    /// runs. If the delivery is lost or the job is cancelled, the handler is dropped at its next
+    /// `.await`.
     ///
     /// ```no_run
     /// # async fn example(client: tenure_client::Client) -> Result<(), tenure_client::Error> {
@@ -68,6 +75,7 @@ impl Queue {
             queue: self.clone(),
             receive: self.receive().wait(WAIT_MAX),
             handler,
+            on_error: Arc::new(|_, _| {}),
             concurrency: 1,
             grace: GRACE,
             stop_time: Duration::ZERO,
@@ -76,12 +84,14 @@ impl Queue {
 }
 
 type Handler = Arc<dyn Fn(Arc<Delivery>) -> BoxFuture<'static, Result<(), Failed>> + Send + Sync>;
+type ErrorHook = Arc<dyn Fn(&DynError, &Delivery) + Send + Sync>;
 
 /// A worker before it runs; see [`Queue::work`].
 pub struct Work {
     queue: Queue,
     receive: Receive,
     handler: Handler,
+    on_error: ErrorHook,
     concurrency: usize,
     grace: Duration,
     stop_time: Duration,
@@ -96,7 +106,7 @@ impl fmt::Debug for Work {
 /// What a worker has done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct WorkDone {
-    /// Jobs whose handler succeeded, and whose delivery was still valid.
+    /// Jobs whose handler succeeded, and whose acknowledgement was accepted.
     pub acked: u64,
     /// Jobs whose handler failed.
     pub failed: u64,
@@ -132,6 +142,10 @@ setters! { impl Work;
     /// How long a handler may continue after [`Delivery::must_stop`] becomes true, or after the
     /// deadline of its delivery. Then it is dropped. By default, this happens at once.
     fn stop_time(it, time: Duration) { it.stop_time = time }
+
+    /// Called with each error or panic of the handler after it was logged, for example to send it
+    /// to an error tracker. If the hook panics, that is logged, and the worker continues.
+    fn on_error(it, hook: impl Fn(&DynError, &Delivery) + Send + Sync + 'static) { it.on_error = Arc::new(hook) }
 }
 
 impl Work {
@@ -160,6 +174,7 @@ impl Work {
     /// Refusals that will not go away, for example because the name of the queue is invalid. All
     /// jobs are settled first.
     pub async fn run_under(self, stopped: watch::Receiver<Option<Instant>>) -> Result<WorkDone, Error> {
+        let _outages = AbortOnDropHandle::new(tokio::spawn(log_outages(self.queue.clone())));
         let work = Arc::new(self);
         let mut loops = tokio::task::JoinSet::new();
         for _ in 0..work.concurrency {
@@ -210,6 +225,7 @@ impl Work {
                         done.finished(self.ack(&job, &mut stopped).await);
                     }
                     if never_passes(&error) {
+                        tracing::error!(queue = self.queue.name, %error, "a worker cannot receive jobs, and stops");
                         return Err(error);
                     }
                     let _ = timeout(pause, stopped.changed()).await;
@@ -325,10 +341,9 @@ impl Work {
 
     /// Runs the handler, and sends heartbeats meanwhile.
     async fn attend(&self, job: &Arc<Delivery>, stopped: &mut Stopped) -> Attended {
-        let (handler, given) = (self.handler.clone(), job.clone());
-        // A panic of the handler is a failed attempt, and does not end the worker. It may even
-        // happen before the handler returns a future.
-        let mut running = AbortOnDropHandle::new(tokio::spawn(async move { handler(given).await }));
+        let (give_up, given_up) = oneshot::channel();
+        let handling = handle(self.handler.clone(), self.on_error.clone(), job.clone(), given_up);
+        let mut running = AbortOnDropHandle::new(tokio::spawn(handling));
         let why = tokio::select! {
             biased;
             ended = &mut running => return Attended::of(ended),
@@ -338,6 +353,18 @@ impl Work {
         // After the deadline, a handler with a stop time may still report a success: the ack counts
         // unless the job was delivered again.
         if matches!(why, Attended::Lost) && (job.check().is_ok() || self.stop_time.is_zero()) {
+            // If the process was paused, whatever the handler awaits may be ready too. Let the
+            // runtime notice that first.
+            sleep(Duration::from_millis(1)).await;
+            let _ = give_up.send(());
+            tokio::select! {
+                biased;
+                ended = &mut running => if matches!(ended, Ok(Ok(()))) {
+                    return Attended::Done;
+                },
+                () = out_of_time(stopped) => {}
+            }
+            tracing::warn!(queue = job.queue(), job = job.id(), "a delivery was lost while its handler ran");
             return why;
         }
         job.stopping.store(true, Ordering::Relaxed);
@@ -359,6 +386,58 @@ impl Work {
             Ok(ended) => Attended::of(ended),
             Err(_) => Attended::Lost,
         }
+    }
+}
+
+/// Runs the handler, and reports its failure. After `given_up` it is polled one last time, which
+/// aborting the task would not do, so a handler that only has to return still succeeds.
+async fn handle(
+    handler: Handler,
+    on_error: ErrorHook,
+    job: Arc<Delivery>,
+    given_up: oneshot::Receiver<()>,
+) -> Result<(), Failed> {
+    // A panic is a failed attempt, and does not end the worker. It may even happen before the
+    // handler returns a future.
+    let running = AssertUnwindSafe(async { handler(job.clone()).await }).catch_unwind();
+    let failed = tokio::select! {
+        biased;
+        ended = running => match ended {
+            Ok(Ok(())) => return Ok(()),
+            Ok(Err(failed)) => failed,
+            Err(panic) => Failed::retry(format!("the handler panicked: {}", message(&*panic))),
+        },
+        _ = given_up => Failed::release(),
+    };
+    if let Some(error) = failed.error.as_deref() {
+        let (queue, id, attempt) = (job.queue(), job.id(), job.attempt());
+        // With `anyhow`, the details contain the backtrace.
+        tracing::error!(queue, job = id, attempt, error = %failed.reason(), details = ?error, "a job has failed");
+        if let Err(panic) = catch_unwind(AssertUnwindSafe(|| on_error(error, &job))) {
+            tracing::error!(queue, job = id, panic = message(&*panic), "the hook `on_error` panicked");
+        }
+    }
+    Err(failed)
+}
+
+fn message(panic: &(dyn Any + Send)) -> &str {
+    let formatted = panic.downcast_ref::<String>().map(String::as_str);
+    formatted.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("no message")
+}
+
+/// Logs the start and the end of each outage. A call that waits for jobs would only fail after its
+/// whole wait.
+async fn log_outages(queue: Queue) {
+    let mut outages = queue.client.unreported_outages();
+    while let Ok(why) = outages.wait_for(Option::is_some).await.map(|why| why.clone().unwrap_or_default()) {
+        tracing::warn!(queue = queue.name, why, "a worker cannot reach a server, and keeps trying");
+        while outages.borrow().is_some() {
+            // On an empty queue, the worker's own call would get no response for 20 s. A refusal
+            // ends the outage too.
+            let _ = queue.client.read(v1::QueueGetRequest { name: queue.name.clone(), ..Default::default() }).await;
+            let _ = timeout(Duration::from_secs(1), outages.wait_for(Option::is_none)).await;
+        }
+        tracing::info!(queue = queue.name, "a worker has reached a server again");
     }
 }
 

@@ -40,6 +40,7 @@ mod reserve;
 mod rust_client;
 mod rust_once;
 mod rust_testing;
+mod rust_worker;
 mod schedule;
 mod serve;
 mod service;

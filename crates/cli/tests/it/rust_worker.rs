@@ -1,0 +1,112 @@
+//! What a worker of the Rust client reports: failures of its handler, outages, and late successes.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tenure_client::testing::TestServer;
+use tenure_client::{Client, ClientOptions, Failed, NewJob, v1};
+use tokio::sync::mpsc;
+
+use crate::common::{LIMIT, Server};
+use crate::rust_client::{until, within_limit};
+
+/// The log of this thread, on which `#[tokio::test]` runs all tasks.
+struct Log {
+    file: tempfile::NamedTempFile,
+    _subscribed: tracing::subscriber::DefaultGuard,
+    /// With a single subscriber, a thread without it can disable a log line for all threads.
+    _second: tracing::Dispatch,
+}
+
+impl Log {
+    fn capture() -> Self {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_ansi(false).with_writer(file.reopen().unwrap()).finish();
+        let second = tracing::Dispatch::new(tracing::subscriber::NoSubscriber::new());
+        Self { file, _second: second, _subscribed: tracing::subscriber::set_default(subscriber) }
+    }
+
+    fn count(&self, text: &str) -> usize {
+        std::fs::read_to_string(&self.file).unwrap().lines().filter(|line| line.contains(text)).count()
+    }
+}
+
+async fn job(client: &Client, id: &str) -> v1::Job {
+    client.read(v1::JobGetRequest { id: id.to_owned(), ..Default::default() }).await.unwrap().job.unwrap()
+}
+
+#[tokio::test]
+async fn errors_and_panics_are_logged_and_passed_to_the_hook() {
+    let (server, log) = (TestServer::start().await, Log::capture());
+    let queue = server.client().queue("q");
+    let jobs = ["error", "panic", "fine"].map(|payload| NewJob::new(payload).max_attempts(1));
+    let jobs = queue.enqueue_all(jobs).await.unwrap();
+    let work = queue.work(|job| async move {
+        match job.payload() {
+            b"error" => Err(std::io::Error::other("no paper")).context("cannot print"),
+            b"panic" => panic!("the printer burns"),
+            _ => Ok(()),
+        }
+    });
+    let tracked = Arc::new(Mutex::new(Vec::new()));
+    let tracker = tracked.clone();
+    let work = work.on_error(move |error, job| {
+        tracker.lock().unwrap().push(format!("{}: {error}", job.payload_str().unwrap()));
+        panic!("the tracker is down");
+    });
+    let all_ran = until("all jobs have run", async || job(server.client(), &jobs[2].id).await.state == "done");
+    let done = work.run_until(all_ran).await.unwrap();
+    assert_eq!((done.acked, done.failed), (1, 2));
+    assert_eq!(*tracked.lock().unwrap(), ["error: cannot print", "panic: the handler panicked: the printer burns"]);
+    let lines = ["cannot print: no paper", "panicked: the printer burns", "the tracker is down"];
+    assert_eq!(lines.map(|line| log.count(line)), [1, 1, 2]);
+    assert!(format!("{:?}", job(server.client(), &jobs[0].id).await).contains("cannot print: no paper"));
+}
+
+#[tokio::test]
+async fn the_start_and_the_end_of_an_outage_are_logged_once() {
+    let (mut server, log) = (Server::start(&[]), Log::capture());
+    server.stop();
+    // No call times out during this test.
+    let client = Client::with_options([&server.address], ClientOptions::default().timeout(2 * LIMIT)).unwrap();
+    let work = client.queue("q").work(|_| async { Ok::<(), Failed>(()) }).concurrency(3);
+    let outage = async {
+        until("the outage is logged", async || log.count("cannot reach a server") > 0).await;
+        let hasty = Client::with_options([&server.address], ClientOptions::default().fail_fast()).unwrap();
+        hasty.put("canary", "x").await.unwrap_err();
+        assert_eq!(log.count("cannot reach a server"), 1, "the worker has tried several times by now");
+        server.start_again(&[]);
+        until("the end is logged", async || log.count("reached a server again") > 0).await;
+    };
+    work.run_until(outage).await.unwrap();
+}
+
+/// The handler cannot be dropped while it blocks, so it succeeds after its delivery is lost.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_handler_that_succeeds_after_its_deadline_is_acknowledged() {
+    let mut server = Server::start(&[]);
+    let client = crate::rust_client::connect(&server);
+    let id = client.queue("q").enqueue(NewJob::new("slow").max_attempts(1)).await.unwrap().id;
+    let (taking, mut taken) = mpsc::unbounded_channel();
+    let (finish, finished) = std::sync::mpsc::channel::<()>();
+    let finished = Arc::new(Mutex::new(finished));
+    let work = client.queue("q").work(move |job| {
+        let (taking, finished) = (taking.clone(), finished.clone());
+        async move {
+            taking.send(job).unwrap();
+            let _ = tokio::task::block_in_place(|| finished.lock().unwrap().recv());
+            Ok::<(), Failed>(())
+        }
+    });
+    let outage = async {
+        let delivery = within_limit(taken.recv()).await.unwrap();
+        server.stop();
+        until("the delivery is lost", async || delivery.check().is_err()).await;
+        server.start_again(&[]);
+        until("the visibility is over", async || job(&client, &id).await.state == "dead").await;
+        drop(finish);
+        until("the job is done", async || job(&client, &id).await.state == "done").await;
+    };
+    assert_eq!(work.visibility(Duration::from_secs(1)).run_until(outage).await.unwrap().acked, 1);
+}
