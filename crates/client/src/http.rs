@@ -34,7 +34,7 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::header::{AGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, RETRY_AFTER};
+use http::header::{AGE, CONTENT_TYPE, HeaderMap, HeaderName, HeaderValue, LOCATION, RETRY_AFTER};
 use http::{Response, StatusCode, request::Parts};
 use memchr::memmem::find;
 use percent_encoding::{AsciiSet, CONTROLS, percent_decode, percent_encode};
@@ -79,6 +79,26 @@ pub const NOT_STORED_HEADERS: [&str; 16] = [
     "x-request-id",
     "x-correlation-id",
 ];
+
+/// Marks a trailer among the headers of a stored response.
+pub const TRAILER: &str = "trailer:";
+
+/// The default size limit of a request with a key, in bytes.
+pub const MAX_BODY: usize = 16 << 20;
+/// How long a retry waits for the response to the first request by default.
+pub const WAIT: Duration = Duration::from_secs(10);
+/// How long a response is stored by default.
+pub const RETENTION: Duration = Duration::from_secs(24 * 3_600);
+/// How long a key is remembered by default.
+pub const KEY_RETENTION: Duration = Duration::from_secs(7 * 24 * 3_600);
+
+/// A path whose last segment is one of these is a login.
+const LOGINS: [&str; 9] =
+    ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
+/// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
+/// that continue a card payment.
+const LOGIN_WORDS: [&str; 10] =
+    ["login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2", "openid-connect"];
 
 /// The printable characters that [`word`] escapes.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b' ').add(b'%');
@@ -146,6 +166,56 @@ pub fn success_only(status: StatusCode) -> Verdict {
         408 | 500.. => Verdict::Ambiguous,
         _ => Verdict::Release,
     }
+}
+
+/// Decides about a response without the header [`IDEMPOTENCY_OUTCOME`].
+#[must_use]
+pub fn verdict(judge: Judge, status: StatusCode, has_forgery_token: bool) -> Verdict {
+    // If the CSRF token is too old, Rails answers with 422 and ASP.NET with 400. The page then
+    // sends the same request with a new token.
+    if has_forgery_token && [400, 422].contains(&status.as_u16()) { Verdict::Release } else { judge(status) }
+}
+
+/// The HTTP status that fits the result of a gRPC call. gRPC always uses 200 itself.
+#[must_use]
+pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
+    let status = match headers.get("grpc-status")?.as_bytes() {
+        b"0" => StatusCode::OK,
+        // INVALID_ARGUMENT, OUT_OF_RANGE.
+        b"3" | b"11" => StatusCode::BAD_REQUEST,
+        b"5" => StatusCode::NOT_FOUND,
+        // ALREADY_EXISTS: the same call would get the same answer again.
+        b"6" => StatusCode::UNPROCESSABLE_ENTITY,
+        b"7" => StatusCode::FORBIDDEN,
+        b"8" => StatusCode::TOO_MANY_REQUESTS,
+        // FAILED_PRECONDITION, ABORTED.
+        b"9" | b"10" => StatusCode::CONFLICT,
+        // UNIMPLEMENTED.
+        b"12" => StatusCode::NOT_FOUND,
+        b"16" => StatusCode::UNAUTHORIZED,
+        // CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS.
+        _ => StatusCode::INTERNAL_SERVER_ERROR,
+    };
+    Some(status)
+}
+
+/// True if requests to this path are logins.
+#[must_use]
+pub fn is_login(path: &str) -> bool {
+    let path = path.trim_end_matches('/').to_ascii_lowercase();
+    let (before, last) = path.rsplit_once('/').unwrap_or_default();
+    let name = last.split('.').next().unwrap_or_default();
+    let gives_tokens = ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
+    LOGINS.contains(&name) || (name == "token" && gives_tokens)
+}
+
+/// True if an answer redirects to a login page, which means that nothing was done.
+#[must_use]
+pub fn leads_to_login(answer: &http::response::Parts) -> bool {
+    let target = answer.headers.get(LOCATION).filter(|_| answer.status.is_redirection());
+    let target = target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
+    let path = target.split('?').next().unwrap_or_default();
+    path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)).any(|word| LOGIN_WORDS.contains(&word))
 }
 
 /// Removes the header [`IDEMPOTENCY_OUTCOME`] from a response, and returns what it says.
@@ -288,6 +358,22 @@ pub fn stored_headers(headers: &HeaderMap, left_out: &[HeaderName]) -> Vec<(Stri
     let kept = headers.iter().filter(|(name, _)| !left_out.contains(name));
     kept.filter_map(|(name, value)| Some((name.to_string(), std::str::from_utf8(value.as_bytes()).ok()?.to_owned())))
         .collect()
+}
+
+/// The trailers of a response, in the form in which they are stored among its headers.
+#[must_use]
+pub fn stored_trailers(trailers: &HeaderMap) -> Vec<(String, String)> {
+    let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
+    trailers.iter().map(|(name, value)| (format!("{TRAILER}{name}"), text(value))).collect()
+}
+
+/// The trailers of a stored response.
+#[must_use]
+pub fn replayed_trailers(replay: &Replay) -> HeaderMap {
+    let trailer = |(name, value): &(String, String)| {
+        Some((HeaderName::try_from(name.strip_prefix(TRAILER)?).ok()?, HeaderValue::from_str(value).ok()?))
+    };
+    replay.result.headers.iter().filter_map(trailer).collect()
 }
 
 /// A stored response, marked as a replay.
@@ -831,6 +917,31 @@ mod tests {
             };
             assert_eq!(is, example["is"], "{caller}");
         }
+    }
+
+    #[test]
+    fn statuses_logins_and_defaults_are_those_of_all_languages() {
+        let shared = shared();
+        for example in list(&shared["statuses"]) {
+            let outcome = example["outcome"].as_str().map(|outcome| (IDEMPOTENCY_OUTCOME, outcome.parse().unwrap()));
+            let status = example["status"].to_string().parse().unwrap();
+            let is = match told_outcome(&mut outcome.into_iter().collect()).unwrap_or(standard(status)) {
+                Verdict::Store => "store",
+                Verdict::Release => "release",
+                Verdict::Ambiguous => "unknown",
+            };
+            assert_eq!(is, example["is"], "{example}");
+        }
+        for example in list(&shared["logins"]) {
+            assert_eq!(is_login(example["path"].as_str().unwrap()), example["login"], "{example}");
+        }
+        let defaults = serde_json::json!({
+            "max_body_bytes": MAX_BODY,
+            "wait_ms": WAIT.as_millis(),
+            "retention_ms": RETENTION.as_millis(),
+            "key_retention_ms": KEY_RETENTION.as_millis(),
+        });
+        assert_eq!(defaults, shared["defaults"]);
     }
 
     #[test]

@@ -3,16 +3,18 @@
 //!
 //! A request with an `Idempotency-Key` runs once, in all processes that use the same Tenure.
 //! Retries get the stored response with `Idempotent-Replayed: true`. The service runs to its end
-//! even if the client disconnects.
+//! even if the client disconnects. Streams reach the client as they are produced, and logins always
+//! run. The rules and the defaults are those of `tenure gate`.
 //!
 //! The layer refuses some requests with problem+json and a stable `type`:
 //!
 //! - 400: a POST or PATCH has no key.
-//! - 409 with `Retry-After`: the first request with the key is still running.
+//! - 409 with `Retry-After`: the first request with the key is still running after the wait.
 //! - 409 without it: the process died during the first request, or responded with 5xx, so the work
 //!   may be done. A person has to decide (`tenure once reconcile`). With [`OnDeath::Retry`], the
-//!   request runs again instead. The extension [`Attempt`] has a token and checkpoints, with which
-//!   the service can avoid doing parts twice.
+//!   request runs again instead. The extension [`Attempt`] has an [effect
+//!   key](Attempt::effect_key) and checkpoints, with which the service can avoid doing parts twice.
+//! - 413: the body is too large.
 //! - 422: the key was first used for another request.
 //! - 503: Tenure is unavailable, and nothing ran.
 //!
@@ -22,49 +24,81 @@
 //!
 //! ```no_run
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
-//! use axum::{Router, routing::post};
-//! use tenure_client::{Client, tower::IdempotencyLayer};
+//! # async fn charge(_: &str) -> String { String::new() }
+//! use axum::{Extension, Router, routing::post};
+//! use tenure_client::{Attempt, Client, tower::IdempotencyLayer};
+//!
+//! async fn create_order(Extension(attempt): Extension<Attempt>) -> String {
+//!     // With this as its idempotency key, the payment provider detects a second attempt.
+//!     charge(attempt.effect_key()).await
+//! }
 //!
 //! let client = Client::connect(["127.0.0.1:2379"]).await?;
 //! let keys =
 //!     IdempotencyLayer::new(&client, |request| request.headers.get("x-user")?.to_str().ok().map(str::to_owned));
-//! let app = Router::new().route("/orders", post(|| async { "created" })).layer(keys);
+//! let app = Router::new().route("/orders", post(create_order)).layer(keys);
 //! # let _: Router = app;
 //! # Ok(()) }
 //! ```
+//!
+//! # The order of layers
+//!
+//! From the outside in: CORS and compression, authentication, this layer, and then **every layer
+//! that commits a transaction**. In axum, the last `.layer` is the outermost:
+//!
+//! ```text
+//! router.layer(transactions).layer(keys).layer(authentication).layer(compression).layer(cors)
+//! ```
+//!
+//! In this order, a commit that fails is never stored as a success. If the transaction is outside,
+//! this layer only notices that a success was dropped unread and replaced, and then records the
+//! outcome as unknown. It cannot see a rollback that happens because the client disconnected, nor a
+//! failed commit in a layer that keeps the body or that wraps the compression or the whole router.
+//! A retry would then get a success for work that does not exist. If an outer layer replaces
+//! successful responses on purpose, set `Idempotency-Outcome: final` in them.
+//!
+//! Compression inside this layer is switched off for requests with a key, because a retry may not
+//! accept the encoding. With CORS inside, replays and refusals get the headers that this process
+//! has last seen for their origin and path, usually in the preflight request. For pages to read
+//! `Idempotency-Retry` and `Retry-After`, list them in the exposed headers of the CORS layer.
 
+mod cors;
+mod response;
+
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::FutureExt as _;
 use futures_util::future::BoxFuture;
-use http::header::{HOST, HeaderName};
+use http::header::{ACCEPT_ENCODING, HOST, HeaderName};
 use http::{Method, Request, Response, StatusCode, request::Parts};
 use http_body::Body;
-use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use http_body_util::{BodyExt as _, Full};
 use tenure_wire::tenure::v1::OnDeath;
 use tower_layer::Layer;
 use tower_service::Service;
 use tracing::Instrument as _;
 
+use self::cors::CorsCache;
+pub use self::response::ResponseBody;
+use self::response::{BoxBody, Recorder, boxed};
 use crate::client::Client;
 use crate::declare::setters;
-use crate::error::{Code, Error};
 pub use crate::http::{
     IDEMPOTENCY_FIRST_SEEN, IDEMPOTENCY_KEY, IDEMPOTENCY_OUTCOME, IDEMPOTENT_REPLAYED, Judge, PROBLEM_TYPES, Verdict,
     keep_errors, standard, success_only,
 };
 use crate::http::{
-    NOT_STORED_HEADERS, Refusal, Retry, check_guest_key, fingerprint, is_guest, is_placeholder, key_in, replayed,
-    scope, service_of_host, stored_headers, told_outcome,
+    KEY_RETENTION, MAX_BODY, NOT_STORED_HEADERS, RETENTION, Refusal, Retry, WAIT, check_guest_key, fingerprint,
+    has_forgery_token, is_guest, is_login, is_placeholder, key_in, replayed, replayed_trailers, scope, service_of_host,
 };
-use crate::idempotent::{Attempt, Begun, Idempotent, StoredResult};
+use crate::idempotent::{Attempt, Begun, BoxError, Idempotent, Replay};
 
-const REQUEST_BYTES_MAX: usize = 1 << 20;
-/// How long a client waits until its response is stored.
-const STORE_WAIT: Duration = Duration::from_secs(5);
-const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);
+/// How long the rest of a refused request is read.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
 
@@ -72,7 +106,9 @@ type Principal = Arc<dyn Fn(&Parts) -> Option<String> + Send + Sync>;
 #[derive(Clone)]
 pub struct IdempotencyLayer {
     records: Idempotent,
+    wait: Duration,
     required: bool,
+    protects_logins: bool,
     service: Option<String>,
     principal: Principal,
     judge: Judge,
@@ -80,6 +116,8 @@ pub struct IdempotencyLayer {
     ignored_fields: Vec<String>,
     headers: Vec<HeaderName>,
     not_stored_headers: Vec<HeaderName>,
+    /// Shared by all routes, because a preflight request takes another route than its POST.
+    cors: Arc<CorsCache>,
 }
 
 impl std::fmt::Debug for IdempotencyLayer {
@@ -97,15 +135,18 @@ impl IdempotencyLayer {
     #[must_use]
     pub fn new(client: &Client, principal: impl Fn(&Parts) -> Option<String> + Send + Sync + 'static) -> Self {
         Self {
-            records: client.idempotent("").retention(RETENTION),
+            records: client.idempotent("").retention(RETENTION).key_retention(KEY_RETENTION),
+            wait: WAIT,
             required: true,
+            protects_logins: false,
             service: std::env::var("TENURE_SERVICE").ok().filter(|name| !name.is_empty()),
             principal: Arc::new(principal),
             judge: standard,
-            request_bytes_max: REQUEST_BYTES_MAX,
+            request_bytes_max: MAX_BODY,
             ignored_fields: Vec::new(),
             headers: Vec::new(),
             not_stored_headers: NOT_STORED_HEADERS.map(HeaderName::from_static).to_vec(),
+            cors: Arc::default(),
         }
     }
 }
@@ -114,6 +155,11 @@ setters! { impl IdempotencyLayer;
     /// Whether POST and PATCH need a key. Otherwise, they run without one as if there were no
     /// layer. Default: true.
     fn required(it, required: bool) { it.required = required }
+
+    /// Whether paths such as `/login` or `/oauth/token` are treated like all others. By default
+    /// they always run, because a retry needs a new cookie, and the response is secret. Set this if
+    /// you add the layer to such a route on purpose.
+    fn protect_logins(it, protect: bool) { it.protects_logins = protect }
 
     /// The name of the service to which the keys belong. It must be the same in all processes of
     /// the service. Default: `TENURE_SERVICE`, then the host name of the request, and for IP
@@ -126,20 +172,25 @@ setters! { impl IdempotencyLayer;
     /// How long a response is stored: 1 minute to 100 years, 24 hours by default.
     fn retention(it, retention: Duration) { it.records = it.records.retention(retention) }
 
+    /// How long a key is remembered, 7 days by default. If its response is no longer stored, a
+    /// retry gets 409 and does not run.
+    fn key_retention(it, retention: Duration) { it.records = it.records.key_retention(retention) }
+
     /// The lease of a running request: 1 s to 1 h, 60 s by default. It is extended automatically.
     /// If the process dies, others notice it after this time.
     fn attempt_ttl(it, ttl: Duration) { it.records = it.records.attempt_ttl(ttl) }
 
-    /// How long a retry waits while the first request is running, before it gets 409. By default,
-    /// it does not wait.
-    fn wait(it, wait: Duration) { it.records = it.records.wait(wait) }
+    /// How long a retry waits while the first request is running, before it gets 409: 10 s by
+    /// default.
+    fn wait(it, wait: Duration) { it.wait = wait }
 
     /// What a retry gets if the first request may have done its work. By default 409, until a
     /// person has decided ([`Idempotent::reconcile`]). With [`OnDeath::Retry`] it runs, perhaps for
     /// the second time.
     fn on_death(it, on_death: OnDeath) { it.records = it.records.on_death(on_death) }
 
-    /// The largest request body in bytes, 1 MiB by default. Larger ones get 413.
+    /// The largest request body in bytes, 16 MiB by default. Larger ones get 413. The extractors of
+    /// axum have their own limit, `DefaultBodyLimit`.
     fn request_bytes_max(it, max: usize) { it.request_bytes_max = max }
 
     /// Fields of the body that may be different in a retry, as JSON pointers (RFC 6901) such as
@@ -185,13 +236,13 @@ where
     S::Future: Send,
     S::Error: Send,
     B: Body<Data = Bytes> + From<Bytes> + Send + 'static,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
-    R: Body<Data = Bytes> + From<Bytes> + Send + 'static,
-    R::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
+    B::Error: Into<BoxError> + Send,
+    R: Body<Data = Bytes> + Send + 'static,
+    R::Error: Into<BoxError>,
 {
-    type Response = Response<R>;
+    type Response = Response<ResponseBody>;
     type Error = S::Error;
-    type Future = BoxFuture<'static, Result<Response<R>, S::Error>>;
+    type Future = BoxFuture<'static, Result<Self::Response, S::Error>>;
 
     fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), S::Error>> {
         self.inner.poll_ready(context)
@@ -202,80 +253,131 @@ where
         let spare = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, spare);
         let settings = self.settings.clone();
-        let (parts, body) = request.into_parts();
-        let key = match key_of(&settings, &parts) {
-            Ok(Some(key)) => key,
-            Ok(None) => return Box::pin(inner.call(Request::from_parts(parts, body))),
-            Err(refusal) => return Box::pin(async { Ok(refusal.answer()) }),
+        let (mut parts, body) = request.into_parts();
+        let cors = settings.cors.entry(&parts);
+        let Some(key) = key_of(&settings, &parts).transpose() else {
+            return Box::pin(inner.call(Request::from_parts(parts, body)).map(move |response| {
+                let response = response?;
+                cors.learn(response.headers());
+                Ok(response.map(|body| ResponseBody::new(boxed(body), None)))
+            }));
         };
+        let body = boxed(body);
         Box::pin(async move {
-            let (attempt, request) = match prepare(&settings, parts, body, &key).await {
+            let (attempt, body) = match begin(&settings, &parts, body, key).await {
                 Ok(granted) => granted,
-                Err(answer) => return Ok(answer),
+                Err(mut response) => {
+                    cors.apply(response.headers_mut());
+                    return Ok(response.map(|body| ResponseBody::new(body, None)));
+                }
             };
-            // The work continues if the client disconnects. Its logs still belong to the request.
+            // The stored response must not be compressed, because a retry may not accept that.
+            parts.headers.remove(ACCEPT_ENCODING);
+            parts.extensions.insert(attempt.clone());
+            let recorder = Recorder { has_forgery_token: has_forgery_token(&parts.headers, &body), attempt, settings };
             let work = async move {
-                let answer = tokio::select! {
-                    _ = attempt.fenced() => return Ok(Refusal::superseded().answer()),
-                    answer = inner.call(request) => answer,
+                let call = AssertUnwindSafe(async move { inner.call(Request::from_parts(parts, B::from(body))).await });
+                let called = tokio::select! {
+                    _ = recorder.attempt.fenced() => None,
+                    called = call.catch_unwind() => Some(called.map(|result| result.map(|it| it.map(boxed)))),
                 };
-                match answer {
-                    Ok(answer) => Ok(store(&settings, &attempt, answer).await),
-                    Err(error) => {
-                        leave(&attempt).await;
+                match called {
+                    Some(Ok(Ok(response))) => {
+                        cors.learn(response.headers());
+                        Ok(recorder.record(response).await)
+                    }
+                    Some(Ok(Err(error))) => {
+                        recorder.unknown("the service returned an error").await;
                         Err(error)
+                    }
+                    Some(Err(panic)) => {
+                        recorder.unknown("the service panicked").await;
+                        resume_unwind(panic)
+                    }
+                    None => {
+                        let mut response = refuse(Refusal::superseded());
+                        cors.apply(response.headers_mut());
+                        Ok((response, None))
                     }
                 }
             };
-            match tokio::spawn(work.in_current_span()).await {
-                Ok(answer) => answer,
-                Err(panic) => match panic.try_into_panic() {
-                    Ok(panic) => std::panic::resume_unwind(panic),
-                    Err(_) => Ok(Refusal::unavailable("the service is stopping").answer()),
-                },
-            }
+            // The work continues if the client disconnects. Its logs still belong to the request.
+            let (response, on_discard) = match tokio::spawn(work.in_current_span()).await {
+                Ok(recorded) => recorded?,
+                Err(error) if error.is_panic() => resume_unwind(error.into_panic()),
+                Err(_) => (refuse(Refusal::unavailable("the service is stopping")), None),
+            };
+            Ok(response.map(|body| ResponseBody::new(body, on_discard)))
         })
     }
 }
 
-/// Reads the whole request, and begins its key. If the request must not run, returns its answer.
-async fn prepare<B, R>(
+/// Reads the whole request, and begins its key. If the request must not run, returns its response.
+async fn begin(
     settings: &IdempotencyLayer,
-    mut parts: Parts,
-    body: B,
-    key: &str,
-) -> Result<(Attempt, Request<B>), Response<R>>
-where
-    B: Body<Data = Bytes> + From<Bytes>,
-    B::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
-    R: From<Bytes>,
-{
-    let scope = scope_of(settings, &parts, key).map_err(Refusal::answer)?;
-    let body = Limited::new(body, settings.request_bytes_max).collect().await.map_err(|error| {
-        let refusal = if error.is::<LengthLimitError>() {
-            Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, "the body is too large")
-        } else {
-            Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, "the body could not be read")
-        };
-        refusal.answer()
+    parts: &Parts,
+    mut body: BoxBody,
+    key: Result<String, Refusal>,
+) -> Result<(Attempt, Bytes), Response<BoxBody>> {
+    let read = async {
+        let key = key?;
+        Ok((scope_of(settings, parts, &key)?, key, read(&mut body, settings.request_bytes_max).await?))
+    };
+    let (scope, key, content) = read.await.map_err(|refusal| {
+        // Otherwise the connection would be reset while the client is still sending, and the client
+        // would not get the refusal.
+        tokio::spawn(tokio::time::timeout(DRAIN_TIMEOUT, async move { while let Some(Ok(_)) = body.frame().await {} }));
+        refuse(refusal)
     })?;
-    let body = body.to_bytes();
-    let print = fingerprint(&parts, &settings.headers, &body, &settings.ignored_fields);
+    let print = fingerprint(parts, &settings.headers, &content, &settings.ignored_fields);
     let records = settings.records.clone().scope(scope).fingerprint(print);
-    match records.begin(key).await {
-        Ok(Begun::Granted(attempt)) => {
-            parts.extensions.insert(attempt.clone());
-            Ok((attempt, Request::from_parts(parts, B::from(body))))
-        }
-        Ok(Begun::Replay(replay)) => Err(replayed(&replay, R::from(replay.result.body.clone()))),
-        Ok(Begun::InFlight(flight)) => Err(Refusal::in_flight(&flight).answer()),
-        Err(error) => Err(Refusal::of(&error).answer()),
+    let begun = match records.begin(&key).await {
+        // Set the wait only now. In the first call, it would also be spent on an outage.
+        Ok(Begun::InFlight(_)) if !settings.wait.is_zero() => records.wait(settings.wait).begin(&key).await,
+        begun => begun,
+    };
+    match begun {
+        Ok(Begun::Granted(attempt)) => Ok((attempt, content)),
+        Ok(Begun::Replay(stored)) => Err(replay(&stored)),
+        Ok(Begun::InFlight(flight)) => Err(refuse(Refusal::in_flight(&flight))),
+        Err(error) => Err(refuse(Refusal::of(&error))),
     }
+}
+
+async fn read(body: &mut BoxBody, max: usize) -> Result<Bytes, Refusal> {
+    let mut content = Vec::new();
+    while let Some(frame) = body.frame().await {
+        let Ok(frame) = frame else {
+            let why = "the request is incomplete: nothing was done";
+            return Err(Refusal::new(StatusCode::BAD_REQUEST, "request-unreadable", Retry::SameKey, why));
+        };
+        let data = frame.into_data().unwrap_or_default();
+        if content.len() + data.len() > max {
+            let why = format!("a request with a key can have at most {max} bytes here: `request_bytes_max` sets this");
+            return Err(Refusal::new(StatusCode::PAYLOAD_TOO_LARGE, "request-too-large", Retry::NewKey, why));
+        }
+        content.extend_from_slice(&data);
+    }
+    Ok(content.into())
+}
+
+fn replay(stored: &Replay) -> Response<BoxBody> {
+    let (body, trailers) = (Full::new(stored.result.body.clone()), replayed_trailers(stored));
+    if trailers.is_empty() {
+        return replayed(stored, boxed(body));
+    }
+    replayed(stored, boxed(body.with_trailers(std::future::ready(Some(Ok(trailers))))))
+}
+
+fn refuse(refusal: Refusal) -> Response<BoxBody> {
+    refusal.answer::<Full<Bytes>>().map(boxed)
 }
 
 /// Returns the key, or `None` if the request has none and does not need one.
 fn key_of(settings: &IdempotencyLayer, parts: &Parts) -> Result<Option<String>, Refusal> {
-    if parts.method.is_safe() {
+    // An outer layer may have begun the key. This one would then wait for its own request.
+    let is_begun = parts.extensions.get::<Attempt>().is_some();
+    if parts.method.is_safe() || is_begun || (!settings.protects_logins && is_login(parts.uri.path())) {
         return Ok(None);
     }
     match key_in(&parts.headers, &IDEMPOTENCY_KEY) {
@@ -304,63 +406,4 @@ fn scope_of(settings: &IdempotencyLayer, parts: &Parts, key: &str) -> Result<Str
         program.and_then(|path| Some(path.file_name()?.to_string_lossy().into_owned())).unwrap_or_default()
     });
     Ok(scope(&service, &caller, parts.method.as_str(), parts.uri.path()))
-}
-
-/// Ends the attempt with the outcome that the response shows, and returns the response.
-async fn store<R>(settings: &IdempotencyLayer, attempt: &Attempt, answer: Response<R>) -> Response<R>
-where
-    R: Body<Data = Bytes> + From<Bytes>,
-    R::Error: Into<Box<dyn std::error::Error + Send + Sync>> + Send,
-{
-    let (mut parts, body) = answer.into_parts();
-    let stated = told_outcome(&mut parts.headers);
-    let ended = match stated.unwrap_or_else(|| (settings.judge)(parts.status)) {
-        Verdict::Release => {
-            // If the service itself asked for a release, it may have done a part of the work.
-            // Otherwise the status means that nothing was done.
-            let ended = if stated.is_some() { attempt.release().await } else { attempt.nothing_ran().await };
-            log(attempt, &ended);
-            return Response::from_parts(parts, body);
-        }
-        Verdict::Ambiguous => {
-            leave(attempt).await;
-            return Response::from_parts(parts, body);
-        }
-        Verdict::Store => body.collect().await,
-    };
-    let Ok(body) = ended else {
-        // The rest of the response is unknown, so it cannot be replayed.
-        leave(attempt).await;
-        let why = "the response was cut off, so it is unknown what was done";
-        return Refusal::new(StatusCode::BAD_GATEWAY, "answer-broken", Retry::Ask, why).answer();
-    };
-    let body = body.to_bytes();
-    let result = StoredResult {
-        headers: stored_headers(&parts.headers, &settings.not_stored_headers),
-        // After a refusal, a corrected request may use the key.
-        replaceable: parts.status.is_client_error(),
-        ..StoredResult::new(body.clone()).status(u32::from(parts.status.as_u16()))
-    };
-    // This continues until the result is stored, but the client waits only for a short time.
-    let ending = attempt.clone();
-    let storing = tokio::spawn(async move {
-        let ended = ending.deliver(&result, false).await;
-        log(&ending, &ended);
-        ended
-    });
-    match tokio::time::timeout(STORE_WAIT, storing).await {
-        Ok(Ok(Err(error))) if error.code() == Some(Code::Fenced) => Refusal::superseded().answer(),
-        // The request has run. An error now would only make the client repeat it.
-        _ => Response::from_parts(parts, R::from(body)),
-    }
-}
-
-async fn leave(attempt: &Attempt) {
-    log(attempt, &attempt.abandon().await);
-}
-
-fn log(attempt: &Attempt, ended: &Result<(), Error>) {
-    if let Err(error) = ended {
-        tracing::warn!(%error, attempt = attempt.token(), "the end of an attempt was not stored");
-    }
 }

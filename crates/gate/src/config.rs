@@ -13,7 +13,9 @@ use std::time::Duration;
 use http::{HeaderName, HeaderValue, Method};
 use serde::Deserialize;
 use serde::de::Error as _;
-use tenure_client::http::{Judge, keep_errors, percent_decoded, standard, success_only};
+use tenure_client::http::{
+    Judge, KEY_RETENTION, MAX_BODY, RETENTION, WAIT, is_login, keep_errors, percent_decoded, standard, success_only,
+};
 use tenure_client::{OnDeath, units};
 
 /// The default page that explains idempotency keys.
@@ -37,9 +39,6 @@ const RARE_METHODS: [&str; 13] = [
     "QUERY",
     "PURGE",
 ];
-/// A path whose last segment is one of these is a login.
-const LOGINS: [&str; 9] =
-    ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
 
 /// The settings of a gate.
 #[derive(Clone, Debug)]
@@ -120,8 +119,8 @@ impl Default for Route {
             required: false,
             ignore_key: None,
             wait: None,
-            retention: Duration::from_secs(24 * 3_600),
-            key_retention: Duration::from_secs(7 * 24 * 3_600),
+            retention: RETENTION,
+            key_retention: KEY_RETENTION,
             key: KeyLocation::Header(tenure_client::http::IDEMPOTENCY_KEY),
             pass_key: false,
             caller: None,
@@ -132,7 +131,7 @@ impl Default for Route {
             store: Store::Answer,
             on_unknown: OnUnknown::Ask,
             settle: None,
-            max_body: 16 << 20,
+            max_body: MAX_BODY as u64,
             timeout: Duration::from_secs(60),
             fence: None,
         }
@@ -143,7 +142,7 @@ impl Route {
     pub(crate) fn wait(&self) -> Duration {
         // A client that waits gets its answer. After a 409 it would have to try again.
         let waits = matches!(self.profile, Profile::Standard | Profile::Webhook);
-        let usual = if waits { Duration::from_secs(10) } else { Duration::ZERO };
+        let usual = if waits { WAIT } else { Duration::ZERO };
         self.wait.unwrap_or(usual)
     }
 
@@ -355,15 +354,6 @@ fn method_of(text: &str) -> Result<Method, String> {
         _ if is_known(&capital) => Err(format!("`{text}` matches no request: write `{capital}`")),
         _ => Err(format!("`{text}` is not a method: use one such as `POST`, or `*` for all")),
     }
-}
-
-/// True if requests to this path are logins.
-fn is_login(path: &str) -> bool {
-    let path = path.trim_end_matches('/').to_ascii_lowercase();
-    let (before, last) = path.rsplit_once('/').unwrap_or_default();
-    let name = last.split('.').next().unwrap_or_default();
-    let gives_tokens = ["oauth", "oauth2", "openid-connect"].iter().any(|word| before.ends_with(word));
-    LOGINS.contains(&name) || (name == "token" && gives_tokens)
 }
 
 /// Normalizes a path like most applications: `/a%20b` becomes `/a b`, and `//a` and `/b/../a`

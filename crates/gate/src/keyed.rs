@@ -41,7 +41,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, LOCATION, SET_COOKIE};
+use http::header::{ACCEPT_ENCODING, CONTENT_LENGTH, CONTENT_TYPE, HeaderName, HeaderValue, SET_COOKIE};
 use http::{HeaderMap, Method, Request, Response, StatusCode, request::Parts};
 use http_body::Frame;
 use http_body_util::{BodyExt as _, Limited};
@@ -49,8 +49,9 @@ use hyper::body::Incoming;
 use serde_json::value::RawValue;
 use sha2::{Digest, Sha256};
 use tenure_client::http::{
-    NOT_STORED_HEADERS, Refusal, Retry, Verdict, check_guest_key, fingerprint, form_field, has_forgery_token, replayed,
-    scope, stored_headers, told_outcome,
+    NOT_STORED_HEADERS, Refusal, Retry, TRAILER, Verdict, call_status, check_guest_key, fingerprint, form_field,
+    has_forgery_token, leads_to_login, replayed, replayed_trailers, scope, stored_headers, stored_trailers,
+    told_outcome, verdict,
 };
 use tenure_client::{
     Attempt, BODY_BYTES_MAX, Begun, BodySink, BootTime, Code, Decision, Error, Fingerprint, Idempotent, OnDeath,
@@ -102,17 +103,10 @@ const COMPARED_BYTES_MAX: u64 = 16 << 20;
 pub(crate) const READING_KIB_MAX: usize = 512 << 10;
 /// The longest note of a record.
 const NOTE_BYTES_MAX: usize = 256;
-/// Marks a trailer among the headers of a stored answer.
-const TRAILER: &str = "trailer:";
 
 /// The error for all requests with a key after the records were lost.
 pub(crate) const REPLACED: &str = "the stored keys were deleted or replaced while the gate was running, so earlier \
                                    requests could run again: restart the gate to continue without them";
-
-/// Words in the URLs of login pages. `auth` is not among them, because banks use it in the URLs
-/// that continue a card payment.
-const LOGIN_WORDS: [&str; 10] =
-    ["login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2", "openid-connect"];
 
 /// A complete request with a key.
 pub(crate) struct Ask {
@@ -508,12 +502,7 @@ impl Gate {
     async fn store(&self, ask: &Ask, run: Run, answer: Response<FromApp>, reply: oneshot::Sender<Response<Out>>) {
         let (mut parts, mut body) = answer.into_parts();
         let stated = told_outcome(&mut parts.headers);
-        let judge = |status: StatusCode| {
-            // If the CSRF token is too old, Rails answers with 422 and ASP.NET with 400. The page
-            // then sends the same request with a new token.
-            let may_be_stale = ask.has_forgery_token && [400, 422].contains(&status.as_u16());
-            stated.unwrap_or(if may_be_stale { Verdict::Release } else { ask.route.judge()(status) })
-        };
+        let judge = |status| stated.unwrap_or_else(|| verdict(ask.route.judge(), status, ask.has_forgery_token));
         let status = call_status(&parts.headers).unwrap_or(parts.status);
         let verdict = judge(status);
         if verdict != Verdict::Store {
@@ -579,8 +568,7 @@ impl Gate {
             self.leave(ask, &run, verdict, stated.is_some(), status).await;
         } else {
             self.metrics.count(Outcome::Ran);
-            let text = |value: &HeaderValue| String::from_utf8_lossy(value.as_bytes()).into_owned();
-            head.headers.extend(trailers.iter().map(|(name, value)| (format!("{TRAILER}{name}"), text(value))));
+            head.headers.extend(stored_trailers(&trailers));
             let StoredResult { body, not_retained, .. } = sink.finish();
             is_fenced = run.end(End::Result(StoredResult { body, not_retained, ..head })).await;
         }
@@ -704,14 +692,7 @@ fn request(ask: &Ask) -> Request<ToApp> {
 
 async fn again(route: &Route, replay: &Replay) -> Response<Out> {
     let mut answer = replayed(replay, Out::from(replay.result.body.clone()));
-    let mut trailers = HeaderMap::new();
-    for (name, value) in &replay.result.headers {
-        if let Some(Ok(name)) = name.strip_prefix(TRAILER).map(HeaderName::try_from)
-            && let Ok(value) = HeaderValue::from_str(value)
-        {
-            trailers.append(name, value);
-        }
-    }
+    let trailers = replayed_trailers(replay);
     if !trailers.is_empty() {
         let held = [Frame::data(replay.result.body.clone()), Frame::trailers(trailers)].into();
         *answer.body_mut() = Out::Held { held, rest: None };
@@ -747,28 +728,6 @@ async fn kept_headers(route: &Route, answer: &http::response::Parts) -> Vec<(Str
     kept.map(|(name, value)| (letters.get(&name).cloned().unwrap_or(name), value)).chain(omitted).collect()
 }
 
-/// The HTTP status that fits the result of a gRPC call. gRPC always uses 200 itself.
-fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
-    let status = match headers.get("grpc-status")?.as_bytes() {
-        b"0" => StatusCode::OK,
-        // INVALID_ARGUMENT, OUT_OF_RANGE.
-        b"3" | b"11" => StatusCode::BAD_REQUEST,
-        b"5" => StatusCode::NOT_FOUND,
-        // ALREADY_EXISTS: the same call would get the same answer again.
-        b"6" => StatusCode::UNPROCESSABLE_ENTITY,
-        b"7" => StatusCode::FORBIDDEN,
-        b"8" => StatusCode::TOO_MANY_REQUESTS,
-        // FAILED_PRECONDITION, ABORTED.
-        b"9" | b"10" => StatusCode::CONFLICT,
-        // UNIMPLEMENTED.
-        b"12" => StatusCode::NOT_FOUND,
-        b"16" => StatusCode::UNAUTHORIZED,
-        // CANCELLED, UNKNOWN, DEADLINE_EXCEEDED, INTERNAL, UNAVAILABLE, DATA_LOSS.
-        _ => StatusCode::INTERNAL_SERVER_ERROR,
-    };
-    Some(status)
-}
-
 fn no_room(error: &io::Error) -> Refusal {
     tracing::warn!(%error, "no room for the body of a request");
     Refusal::unavailable("the gate currently has no room for a request of this size: nothing was done")
@@ -786,14 +745,6 @@ async fn forget(second: Option<&Attempt>) {
     {
         tracing::debug!(%error, "a second record stays");
     }
-}
-
-/// True if an answer redirects to a login page, which means that nothing was done.
-fn leads_to_login(answer: &http::response::Parts) -> bool {
-    let target = answer.headers.get(LOCATION).filter(|_| answer.status.is_redirection());
-    let target = target.and_then(|target| target.to_str().ok()).unwrap_or_default().to_ascii_lowercase();
-    let path = target.split('?').next().unwrap_or_default();
-    path.split(|c: char| !c.is_ascii_alphanumeric() && !"-_".contains(c)).any(|word| LOGIN_WORDS.contains(&word))
 }
 
 fn unsure(ask: &Ask) -> Refusal {

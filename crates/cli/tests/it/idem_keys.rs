@@ -110,6 +110,7 @@ async fn a_service_runs_each_key_once() {
         .service("shop")
         .request_bytes_max(1_000)
         .attempt_ttl(HOUR)
+        .wait(Duration::ZERO)
         .ignore_fields(["/sent_at".to_owned()]);
     let orders = Arc::new(Orders::default());
     let address = serve(layer, orders.clone()).await;

@@ -25,6 +25,7 @@ mod formats;
 mod gate;
 mod http;
 mod idem_keys;
+mod idem_layers;
 mod limits;
 mod lock;
 mod members;

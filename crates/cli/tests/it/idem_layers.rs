@@ -1,0 +1,215 @@
+//! The layer for idempotency keys among other layers: transactions, CORS, compression and streams.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use axum::body::{Body, Bytes, to_bytes};
+use axum::extract::{Extension, Request};
+use axum::http::{HeaderMap, StatusCode};
+use axum::middleware::{Next, from_fn};
+use axum::response::{IntoResponse as _, Response};
+use axum::{Router, routing::post};
+use http_body_util::BodyExt as _;
+use tenure_client::Attempt;
+use tenure_client::testing::TestServer;
+use tenure_client::tower::IdempotencyLayer;
+use tokio::sync::{Notify, mpsc};
+use tokio_stream::wrappers::UnboundedReceiverStream;
+use tonic::codegen::Service as _;
+use tower_http::compression::CompressionLayer;
+use tower_http::cors::CorsLayer;
+
+use crate::common::{LIMIT, http};
+use crate::rust_client::{HOUR, within_limit};
+
+fn keys(server: &TestServer) -> IdempotencyLayer {
+    // A dead attempt must be reported as such, not be found by the end of its lease.
+    IdempotencyLayer::new(server.client(), |_| Some("ann".to_owned())).attempt_ttl(HOUR).wait(LIMIT)
+}
+
+fn request(path: &str, key: &str) -> axum::http::request::Builder {
+    Request::post(path).header("idempotency-key", key)
+}
+
+async fn call(app: &Router, request: axum::http::request::Builder, body: impl Into<Body>) -> Response {
+    within_limit(app.clone().call(request.body(body.into()).unwrap())).await.unwrap()
+}
+
+/// The status and the body, or the kind of a refusal.
+fn summary(status: u16, body: &[u8]) -> String {
+    let problem: serde_json::Value = serde_json::from_slice(body).unwrap_or_default();
+    let kind = problem["type"].as_str().and_then(|kind| kind.rsplit(':').next());
+    format!("{status} {}", kind.unwrap_or(&String::from_utf8_lossy(body)))
+}
+
+async fn read(response: Response) -> String {
+    let status = response.status().as_u16();
+    summary(status, &within_limit(to_bytes(response.into_body(), usize::MAX)).await.unwrap())
+}
+
+async fn listen(app: Router) -> String {
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let address = listener.local_addr().unwrap().to_string();
+    tokio::spawn(async move { axum::serve(listener, app).await });
+    address
+}
+
+async fn send(address: &str, path: &'static str, headers: String, body: Vec<u8>) -> String {
+    let address = address.to_owned();
+    let response = tokio::task::spawn_blocking(move || http(&address, "POST", path, &headers, &body).unwrap());
+    let response = response.await.unwrap();
+    summary(response.status, response.body.as_bytes())
+}
+
+/// Commits after the handler, as `axum-sqlx-tx` does.
+async fn transaction(request: Request, next: Next) -> Response {
+    let fails = request.headers().contains_key("x-commit-fails");
+    let response = next.run(request).await;
+    tokio::task::yield_now().await;
+    if fails { (StatusCode::INTERNAL_SERVER_ERROR, "rolled back").into_response() } else { response }
+}
+
+#[tokio::test]
+async fn a_failed_commit_is_never_replayed_as_a_success() {
+    let server = TestServer::start().await;
+    let routes = Router::new()
+        .route("/orders", post(|| async { (StatusCode::CREATED, "order") }))
+        .route("/empty", post(|| async { StatusCode::NO_CONTENT }));
+    let inside = routes.clone().layer(from_fn(transaction)).layer(keys(&server).service("inside"));
+    let outside = routes.layer(keys(&server).service("outside")).layer(from_fn(transaction));
+    for app in [inside, outside] {
+        let address = listen(app).await;
+        for (path, success) in [("/orders", "201 order"), ("/empty", "204 ")] {
+            let ask = |headers: &str| send(&address, path, format!("idempotency-key: {headers}\r\n"), Vec::new());
+            assert_eq!(ask("1\r\nx-commit-fails: yes").await, "500 rolled back");
+            assert_eq!(ask("1").await, "409 needs-reconcile");
+            assert_eq!([ask("2").await, ask("2").await], [success; 2]);
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_response_that_is_not_read_is_replayed() {
+    let server = TestServer::start().await;
+    let (started, finish) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
+    let (starting, finishing) = (started.clone(), finish.clone());
+    let slow = move || async move {
+        starting.notify_one();
+        finishing.notified().await;
+        "slow"
+    };
+    let effect = |Extension(attempt): Extension<Attempt>| async move { attempt.effect_key().to_owned() };
+    // The inner layer must not wait for the outer one.
+    let app = Router::new().route("/slow", post(slow)).route("/effect", post(effect).layer(keys(&server)));
+    let app = app.layer(keys(&server));
+
+    let unread = call(&app, request("/effect", "1"), "").await;
+    let retry = read(call(&app, request("/effect", "1"), "").await).await;
+    assert_eq!((retry.len(), &retry), ("200 ".len() + 64, &read(unread).await));
+    drop(call(&app, request("/effect", "2"), "").await);
+    assert_eq!(call(&app, request("/effect", "2"), "").await.headers()["idempotent-replayed"], "true");
+
+    tokio::select! {
+        _ = call(&app, request("/slow", "1"), "") => panic!("the client disconnects first"),
+        () = started.notified() => finish.notify_one(),
+    }
+    assert_eq!(read(call(&app, request("/slow", "1"), "").await).await, "200 slow");
+}
+
+#[tokio::test]
+async fn a_stream_is_passed_on_at_once_and_replayed_only_if_it_is_complete() {
+    let server = TestServer::start().await;
+    let (opening, mut opened) = mpsc::unbounded_channel();
+    let events = move || async move {
+        let (sender, events) = mpsc::unbounded_channel::<std::io::Result<&'static str>>();
+        opening.send(sender).unwrap();
+        Body::from_stream(UnboundedReceiverStream::new(events))
+    };
+    let app = Router::new().route("/", post(events)).layer(keys(&server));
+    for key in ["read", "disconnected", "broken"] {
+        let mut body = call(&app, request("/", key), "").await.into_body();
+        let sender = opened.recv().await.unwrap();
+        sender.send(Ok("one ")).unwrap();
+        assert_eq!(within_limit(body.frame()).await.unwrap().unwrap().into_data().unwrap(), "one ");
+        let body = (key != "disconnected").then_some(body);
+        sender.send(if key == "broken" { Err(std::io::Error::other("no database")) } else { Ok("two") }).unwrap();
+        drop(sender);
+        if let Some(body) = body {
+            let rest = within_limit(to_bytes(body, 100)).await.ok();
+            assert_eq!(rest, (key == "read").then_some(Bytes::from("two")));
+        }
+        let retry = read(call(&app, request("/", key), "").await).await;
+        assert_eq!(retry, if key == "broken" { "409 needs-reconcile" } else { "200 one two" });
+    }
+}
+
+#[tokio::test]
+async fn a_panic_is_an_unknown_outcome_at_once() {
+    let server = TestServer::start().await;
+    let handler = |body: String| async move { assert_eq!(body, "fine", "the handler panics") };
+    let app = Router::new().route("/", post(handler)).layer(keys(&server));
+    let first = tokio::spawn(app.clone().call(request("/", "1").body(Body::empty()).unwrap()));
+    assert!(first.await.unwrap_err().is_panic());
+    assert_eq!(read(call(&app, request("/", "1"), "").await).await, "409 needs-reconcile");
+}
+
+#[tokio::test]
+async fn limits_and_logins_are_those_of_the_gate() {
+    let server = TestServer::start().await;
+    let runs = Arc::new(AtomicU64::new(0));
+    let count = move || async move { (runs.fetch_add(1, Ordering::SeqCst) + 1).to_string() };
+    let size = |body: Body| async move { to_bytes(body, usize::MAX).await.unwrap().len().to_string() };
+    let routes = Router::new().route("/login", post(count)).route("/photos", post(size));
+    let address = listen(routes.clone().layer(keys(&server))).await;
+    let ask = |path, key: &str, size| send(&address, path, format!("idempotency-key: {key}\r\n"), vec![7; size]);
+    assert_eq!(ask("/photos", "1", 16 << 20).await, "200 16777216");
+    assert_eq!(ask("/photos", "2", (16 << 20) + 1).await, "413 request-too-large");
+    assert_eq!([ask("/login", "1", 0).await, ask("/login", "1", 0).await], ["200 1", "200 2"]);
+    assert_eq!(send(&address, "/login", String::new(), Vec::new()).await, "200 3");
+    let protected = routes.layer(keys(&server).protect_logins(true));
+    for _ in 0..2 {
+        assert_eq!(read(call(&protected, request("/login", "1"), "").await).await, "200 4");
+    }
+}
+
+#[tokio::test]
+async fn replays_and_refusals_work_with_cors_and_compression_in_either_order() {
+    let server = TestServer::start().await;
+    let text = "an order that is long enough to be compressed";
+    let routes = Router::new().route("/", post(move || async move { ([("set-cookie", "id=1")], text) }));
+    let origins = ["https://a.example", "https://b.example"];
+    let cors = CorsLayer::new().allow_origin(origins.map(|origin| origin.parse().unwrap())).allow_credentials(true);
+    let others = (cors, CompressionLayer::new());
+    // As a tuple, the layer gets the body of the compression itself, not that of axum.
+    let inside = routes.clone().layer((keys(&server).service("inside"), others.clone()));
+    let outside = routes.layer((others, keys(&server).service("outside")));
+    let check = |headers: &HeaderMap, origin: &str| {
+        assert_eq!(headers["access-control-allow-origin"], origin);
+        assert_eq!(headers["access-control-allow-credentials"], "true");
+        for name in headers.keys().filter(|name| *name != "vary") {
+            assert_eq!(headers.get_all(name).iter().count(), 1, "{headers:?}");
+        }
+    };
+    for app in [inside, outside] {
+        let from = |origin: &str, key: &str| request("/", key).header("origin", origin);
+        let first = call(&app, from(origins[0], "1").header("accept-encoding", "gzip"), "").await;
+        check(first.headers(), origins[0]);
+        assert!(first.headers().contains_key("set-cookie"));
+
+        let preflight = Request::options("/").header("origin", origins[1]);
+        call(&app, preflight.header("access-control-request-method", "POST"), "").await;
+        for origin in origins {
+            let replay = call(&app, from(origin, "1"), "").await;
+            check(replay.headers(), origin);
+            assert!(["set-cookie", "content-encoding"].iter().all(|name| !replay.headers().contains_key(*name)));
+            assert_eq!(read(replay).await, format!("200 {text}"));
+            for (key, refusal) in [("1", "422 mismatch"), ("undefined", "400 key-malformed")] {
+                let response = call(&app, from(origin, key), "other").await;
+                check(response.headers(), origin);
+                assert_eq!(read(response).await, refusal);
+            }
+        }
+        let foreign = call(&app, from("https://evil.example", "1"), "").await;
+        assert!(!foreign.headers().contains_key("access-control-allow-origin"));
+    }
+}

@@ -1,0 +1,294 @@
+//! Records a response while it is on its way to the client.
+//!
+//! A task reads the body to its end, even if the client disconnects, and passes each frame on at
+//! once. Only the end waits until the response is stored, so a client that has the whole body gets
+//! the same one when it retries.
+//!
+//! An outer layer may still fail to commit, and replace a success with an error. So a success is
+//! only stored once the router or the server has looked at its body, or if the client is gone.
+
+use std::panic::AssertUnwindSafe;
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::FutureExt as _;
+use http::header::CONTENT_LENGTH;
+use http::{HeaderMap, Response, StatusCode};
+use http_body::{Body, Frame, SizeHint};
+use http_body_util::BodyExt as _;
+use http_body_util::combinators::UnsyncBoxBody;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
+use tokio::time::{sleep, timeout};
+use tracing::Instrument as _;
+
+use super::IdempotencyLayer;
+use crate::client::until_answered;
+use crate::error::Code;
+use crate::http::{Verdict, call_status, leads_to_login, stored_headers, stored_trailers, told_outcome, verdict};
+use crate::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, StoredResult};
+
+/// How long a client waits until its response is stored.
+const STORE_WAIT: Duration = Duration::from_secs(5);
+/// How long a body is read after its client has disconnected.
+const UNREAD_MAX: Duration = Duration::from_secs(3_600);
+const SUPERSEDED: &str = "another attempt took over while this one was running";
+
+pub(super) type BoxBody = UnsyncBoxBody<Bytes, BoxError>;
+
+pub(super) fn boxed<B>(body: B) -> BoxBody
+where
+    B: Body<Data = Bytes> + Send + 'static,
+    B::Error: Into<BoxError>,
+{
+    body.map_err(Into::into).boxed_unsync()
+}
+
+/// The body of a response of [`IdempotencyService`](super::IdempotencyService).
+#[derive(Debug, Default)]
+pub struct ResponseBody {
+    body: BoxBody,
+    /// Gets a message if the body is dropped before any use. The first use closes it instead. Even
+    /// the size counts as a use, because a server never polls an empty body.
+    on_discard: Mutex<Option<oneshot::Sender<()>>>,
+}
+
+impl ResponseBody {
+    pub(super) fn new(body: BoxBody, on_discard: Option<oneshot::Sender<()>>) -> Self {
+        Self { body, on_discard: Mutex::new(on_discard) }
+    }
+
+    fn disarm(&self) -> Option<oneshot::Sender<()>> {
+        self.on_discard.lock().unwrap_or_else(PoisonError::into_inner).take()
+    }
+}
+
+impl Body for ResponseBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        self.disarm();
+        Pin::new(&mut self.body).poll_frame(context)
+    }
+
+    fn is_end_stream(&self) -> bool {
+        self.disarm();
+        self.body.is_end_stream()
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.disarm();
+        self.body.size_hint()
+    }
+}
+
+impl Drop for ResponseBody {
+    fn drop(&mut self) {
+        if let Some(on_discard) = self.disarm() {
+            let _ = on_discard.send(());
+        }
+    }
+}
+
+/// Ends the attempt of one request.
+pub(super) struct Recorder {
+    pub(super) settings: Arc<IdempotencyLayer>,
+    pub(super) attempt: Attempt,
+    pub(super) has_forgery_token: bool,
+}
+
+/// How an attempt ends.
+enum Ending {
+    NothingRan,
+    Released,
+    Unknown,
+    Stored(StoredResult),
+}
+
+/// A body that was read to its end.
+#[derive(Default)]
+struct Content {
+    sink: BodySink,
+    trailers: HeaderMap,
+    /// The frames by which the client would recognize the end.
+    last: Vec<Frame<Bytes>>,
+}
+
+impl Recorder {
+    /// Starts to record a response. Returns it, and the sender for [`ResponseBody::new`].
+    pub(super) async fn record(self, response: Response<BoxBody>) -> (Response<BoxBody>, Option<oneshot::Sender<()>>) {
+        let (mut parts, body) = response.into_parts();
+        let stated = told_outcome(&mut parts.headers);
+        let status = call_status(&parts.headers).unwrap_or(parts.status);
+        if self.end_unless_stored(stated, status).await {
+            return (Response::from_parts(parts, body), None);
+        }
+        let head = StoredResult {
+            status: u32::from(parts.status.as_u16()),
+            headers: stored_headers(&parts.headers, &self.settings.not_stored_headers),
+            // A corrected request may use the same key, and so may the same request after a login.
+            replaceable: status.is_client_error() || leads_to_login(&parts),
+            ..StoredResult::default()
+        };
+        let (on_discard, discarded) = oneshot::channel();
+        // An outer layer may replace a refusal with an error page: no commit depends on it.
+        let on_discard = (stated.is_none() && !head.replaceable).then_some(on_discard);
+        let (to_client, frames) = mpsc::unbounded_channel();
+        let remaining = body.size_hint().exact();
+        let length = remaining.or_else(|| parts.headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok());
+        let recording = async move {
+            let kept = async {
+                let why = "an outer layer replaced the successful response, perhaps because its commit failed";
+                discarded.await.map_or(Ok(()), |()| Err(BoxError::from(why)))
+            };
+            let read = tokio::select! {
+                read = async { tokio::try_join!(relay(body, length, &to_client), kept) } => read,
+                _ = self.attempt.fenced() => Err(SUPERSEDED.into()),
+                () = to_client.closed().then(|()| sleep(UNREAD_MAX)) => Err("the response never ended".into()),
+            };
+            let last = match read {
+                Ok((content, ())) => self.store(head, content, stated, status).await,
+                Err(error) => {
+                    self.unknown(&error.to_string()).await;
+                    Err(error)
+                }
+            };
+            let last = match last {
+                Ok(frames) => frames.into_iter().map(|frame| Some(Ok(frame))).chain([None]).collect(),
+                Err(error) => vec![Some(Err(error))],
+            };
+            for frame in last {
+                let _ = to_client.send((frame, None));
+            }
+        };
+        tokio::spawn(recording.in_current_span());
+        (Response::from_parts(parts, boxed(RelayedBody { frames, remaining, is_over: false })), on_discard)
+    }
+
+    /// Ends the attempt with a complete response, and returns the frames that are still to be sent.
+    async fn store(
+        &self,
+        mut head: StoredResult,
+        content: Content,
+        stated: Option<Verdict>,
+        status: StatusCode,
+    ) -> Result<Vec<Frame<Bytes>>, BoxError> {
+        // A gRPC call has its status at the end.
+        if self.end_unless_stored(stated, call_status(&content.trailers).unwrap_or(status)).await {
+            return Ok(content.last);
+        }
+        head.headers.extend(stored_trailers(&content.trailers));
+        let StoredResult { body, not_retained, .. } = content.sink.finish();
+        let is_superseded = self.end(Ending::Stored(StoredResult { body, not_retained, ..head })).await;
+        // After a broken body the client retries, and gets the response that counts.
+        if is_superseded { Err(SUPERSEDED.into()) } else { Ok(content.last) }
+    }
+
+    /// Ends the attempt and returns true, unless a response with this status is to be stored.
+    async fn end_unless_stored(&self, stated: Option<Verdict>, status: StatusCode) -> bool {
+        match stated.unwrap_or_else(|| verdict(self.settings.judge, status, self.has_forgery_token)) {
+            Verdict::Store => return false,
+            Verdict::Ambiguous => self.unknown(&format!("the status is {status}")).await,
+            // If the service itself asked for a release, it may have done a part of the work.
+            // Otherwise the status means that nothing was done.
+            Verdict::Release => {
+                self.end(if stated.is_some() { Ending::Released } else { Ending::NothingRan }).await;
+            }
+        }
+        true
+    }
+
+    /// Ends the attempt with an unknown outcome.
+    pub(super) async fn unknown(&self, why: &str) {
+        let (scope, key) = (self.attempt.scope(), self.attempt.key());
+        tracing::warn!(scope, key, why, "the outcome of a request is unknown");
+        self.end(Ending::Unknown).await;
+    }
+
+    /// Returns true if another attempt has replaced this one. This retries until the end is stored,
+    /// but the client waits only for a short time: an error would make it repeat the request.
+    async fn end(&self, ending: Ending) -> bool {
+        let attempt = self.attempt.clone();
+        let storing = async move {
+            let ended = match ending {
+                Ending::NothingRan => until_answered(|| attempt.nothing_ran()).await,
+                Ending::Released => until_answered(|| attempt.release()).await,
+                Ending::Unknown => until_answered(|| attempt.abandon()).await,
+                Ending::Stored(result) => attempt.deliver(&result, false).await,
+            };
+            if let Err(error) = &ended {
+                tracing::warn!(%error, key = attempt.key(), "the end of an attempt was not stored");
+            }
+            ended.is_err_and(|error| error.code() == Some(Code::Fenced))
+        };
+        matches!(timeout(STORE_WAIT, tokio::spawn(storing.in_current_span())).await, Ok(Ok(true)))
+    }
+}
+
+/// What a poll of the body returns, and its share of the buffer.
+type Message = (Option<Result<Frame<Bytes>, BoxError>>, Option<OwnedSemaphorePermit>);
+
+/// Reads a body to its end, and sends all but its last frames to the client.
+async fn relay(
+    mut body: BoxBody,
+    length: Option<u64>,
+    to_client: &mpsc::UnboundedSender<Message>,
+) -> Result<Content, BoxError> {
+    // Any body that can be stored fits, so a slow client does not delay the retries.
+    let buffer = Arc::new(Semaphore::new(BODY_BYTES_MAX));
+    let (mut content, mut size) = (Content::default(), 0);
+    loop {
+        let Ok(frame) = AssertUnwindSafe(body.frame()).catch_unwind().await else {
+            return Err("the body of the response panicked".into());
+        };
+        let Some(frame) = frame.transpose()? else { return Ok(content) };
+        let data = frame.data_ref().cloned().unwrap_or_default();
+        content.sink.push(&data);
+        content.trailers.extend(frame.trailers_ref().cloned().unwrap_or_default());
+        size += data.len() as u64;
+        if frame.is_trailers() || length.is_some_and(|length| size >= length) {
+            content.last.push(frame);
+        } else {
+            let share = buffer.clone().acquire_many_owned(data.len().clamp(1, BODY_BYTES_MAX) as u32).await;
+            // If the client is gone, its retry gets the body.
+            let _ = to_client.send((Some(Ok(frame)), share.ok()));
+        }
+    }
+}
+
+/// The frames of [`relay`].
+struct RelayedBody {
+    frames: mpsc::UnboundedReceiver<Message>,
+    remaining: Option<u64>,
+    is_over: bool,
+}
+
+impl Body for RelayedBody {
+    type Data = Bytes;
+    type Error = BoxError;
+
+    fn poll_frame(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
+        if self.is_over {
+            return Poll::Ready(None);
+        }
+        let frame = match ready!(self.frames.poll_recv(context)) {
+            Some((frame, _)) => frame,
+            None => Some(Err("the service is stopping".into())),
+        };
+        match &frame {
+            Some(Ok(frame)) => {
+                let size = frame.data_ref().map_or(0, Bytes::len) as u64;
+                self.remaining = self.remaining.map(|remaining| remaining.saturating_sub(size));
+            }
+            _ => self.is_over = true,
+        }
+        Poll::Ready(frame)
+    }
+
+    fn size_hint(&self) -> SizeHint {
+        self.remaining.map_or_else(SizeHint::default, SizeHint::with_exact)
+    }
+}
