@@ -10,9 +10,9 @@ use clap::{ArgAction, Args, Subcommand, ValueEnum};
 use tenure_client::{Client, Code, Error};
 use tenure_wire::tenure::v1::{self, Permission};
 
-use crate::answers::{ListArgs, newest, print_table, show, show_document};
+use crate::answers::{ListArgs, newest, print_facts, print_more, print_table, show, show_document};
 use crate::common::{Common, Done, Failure, deleted, exit, optional, quoted};
-use crate::connection::{AsMember, check_name, login_again, new_password, visible_secret};
+use crate::connection::{AsMember, again, check_name, login_again, new_password, visible_secret};
 
 /// The name of the user and of the role that may do everything.
 const ROOT: &str = "root";
@@ -53,6 +53,7 @@ pub(crate) struct UserArgs {
 #[derive(Debug, Subcommand)]
 enum UserCommand {
     /// Add a user
+    #[command(alias = "create")]
     Add {
         name: String,
         /// Role of the user; repeatable
@@ -65,10 +66,10 @@ enum UserCommand {
         no_password: bool,
     },
     /// List the users
-    #[command(visible_alias = "ls")]
     List(ListArgs),
+    /// Show a user with its roles
+    Get { name: String },
     /// Delete a user; its logins end
-    #[command(visible_aliases = ["del", "rm"])]
     Delete { name: String },
     /// Set a new password; logins with the old one end
     Password {
@@ -78,6 +79,8 @@ enum UserCommand {
     },
     /// Give a user a role
     Grant { name: String, role: String },
+    /// Take a role from a user
+    Revoke { name: String, role: String },
 }
 
 /// The new password. The password of the caller comes before the command.
@@ -113,15 +116,18 @@ pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
             let added = client.change(add).await?.user.unwrap_or_default();
             show::<v1::UserAddReply>(&name, || match added.roles.join(", ") {
                 roles if roles.is_empty() => {
-                    out!("added user `{name}`. It has no role yet: `tenure user grant {} ROLE`", quoted(&name));
+                    out!("added user `{name}`. It has no role yet: `{} user grant {} ROLE`", again(), quoted(&name));
                 }
                 roles => out!("added user `{name}` with role {roles}"),
             })
         }
         UserCommand::List(ListArgs { prefix, limit }) => {
-            list!(client, UserListRequest { prefix: prefix } => users, limit, "NAME, ROLES, IDENTIFIED BY", |it| {
-                row![it.name, it.roles.join(", "), if it.no_password { "certificate" } else { "password" }]
-            })
+            list!(client, UserListRequest { prefix: prefix } => users, limit, USER_HEADINGS, user_row)
+        }
+        UserCommand::Get { name } => {
+            let reply = client.read(v1::UserGetRequest { name: name.clone(), ..Default::default() }).await;
+            let user = reply.map_err(|error| none_of(error, "user"))?.user;
+            show::<v1::UserGetReply>(name, || print_table(USER_HEADINGS, user.iter().map(user_row)))
         }
         UserCommand::Delete { name } => {
             let gone =
@@ -139,7 +145,17 @@ pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
             client.change(grant).await?;
             show::<v1::UserGrantReply>(&name, || out!("user `{name}` now has role `{role}`"))
         }
+        UserCommand::Revoke { name, role } => {
+            client.change(v1::UserRevokeRequest { name: name.clone(), role: role.clone(), request: None }).await?;
+            show::<v1::UserRevokeReply>(&name, || out!("user `{name}` no longer has role `{role}`"))
+        }
     }
+}
+
+const USER_HEADINGS: &str = "NAME, ROLES, IDENTIFIED BY";
+
+fn user_row(it: &v1::User) -> Vec<String> {
+    row![it.name, it.roles.join(", "), if it.no_password { "certificate" } else { "password" }]
 }
 
 // ---- Roles ----
@@ -148,10 +164,11 @@ pub(crate) async fn user(common: &Common, args: UserArgs) -> Done {
 #[command(after_help = "Examples:
   tenure role add billing
   tenure role grant billing write locks --prefix billing/
-  tenure role grant app read,write keys --name config/app -n team-a
-  tenure role grant ops manage members
+  tenure role grant billing read,write keys --name config/app -n team-a
+  tenure role grant billing manage members
+  tenure role revoke billing manage members
   tenure user grant alice billing
-  tenure call roles:delete '{\"name\": \"billing\"}'")]
+  tenure role delete billing")]
 pub(crate) struct RoleArgs {
     #[command(subcommand)]
     command: RoleCommand,
@@ -162,9 +179,9 @@ pub(crate) struct RoleArgs {
 #[derive(Debug, Subcommand)]
 enum RoleCommand {
     /// Add a role
+    #[command(alias = "create")]
     Add { name: String },
     /// List the roles
-    #[command(visible_alias = "ls")]
     List(ListArgs),
     /// Add a permission to a role
     Grant {
@@ -172,6 +189,16 @@ enum RoleCommand {
         #[command(flatten)]
         right: RightArgs,
     },
+    /// Take a permission from a role, for exactly the names that were granted
+    Revoke {
+        name: String,
+        #[command(flatten)]
+        right: RightArgs,
+    },
+    /// Show the permissions of a role
+    Get { name: String },
+    /// Delete a role, and take it from all users
+    Delete { name: String },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -234,7 +261,7 @@ pub(crate) async fn role(common: &Common, args: RoleArgs) -> Done {
         RoleCommand::Add { name } => {
             client.change(v1::RoleAddRequest { name: name.clone(), ..Default::default() }).await?;
             show::<v1::RoleAddReply>(&name, || {
-                out!("added role `{name}`. It has no permissions yet: `tenure role grant {} ...`", quoted(&name));
+                out!("added role `{name}`. It has no permissions yet: `{} role grant {} ...`", again(), quoted(&name));
             })
         }
         RoleCommand::List(ListArgs { prefix, limit }) => {
@@ -249,15 +276,39 @@ pub(crate) async fn role(common: &Common, args: RoleArgs) -> Done {
                 let grant = v1::RoleGrantRequest { name: name.clone(), permission: Some(new), request: None };
                 client.change(grant).await?;
             }
-            let rights = rights_of(&client, &name).await?;
-            // The role was read twice.
-            show_document(&name, newest::<v1::RoleGetReply>()?, || match rights.is_empty() {
-                true if name == ROOT => out!("role `{ROOT}` may do everything"),
-                true => out!("role `{name}` has no permissions yet"),
-                false => print_table("MAY, KIND, NAMES, NAMESPACE", rights.iter().map(cells)),
-            })
+            show_role(&client, &name).await
+        }
+        RoleCommand::Revoke { name, right } => {
+            let mut results = Vec::new();
+            for old in right.permissions(common) {
+                let revoke = v1::RoleRevokeRequest { name: name.clone(), permission: Some(old), request: None };
+                match client.change(revoke).await {
+                    Err(error) if error.code() != Some(Code::Conflict) => return Err(none_of(error, "role")),
+                    result => results.push(result),
+                }
+            }
+            // With `all`, the role may have had only some of the kinds.
+            results.into_iter().reduce(Result::or).transpose()?;
+            show_role(&client, &name).await
+        }
+        RoleCommand::Get { name } => show_role(&client, &name).await,
+        RoleCommand::Delete { name } => {
+            let reply = optional(client.change(v1::RoleDeleteRequest { name: name.clone(), request: None }).await)?;
+            show::<v1::RoleDeleteReply>(name, || deleted(reply.is_some()))
         }
     }
+}
+
+const PERMISSION_HEADINGS: &str = "MAY, KIND, NAMES, NAMESPACE";
+
+async fn show_role(client: &Client, name: &str) -> Done {
+    let rights = rights_of(client, name).await?;
+    // The role may have been read before.
+    show_document(name, newest::<v1::RoleGetReply>()?, || match rights.is_empty() {
+        true if name == ROOT => out!("role `{ROOT}` may do everything"),
+        true => out!("role `{name}` has no permissions yet"),
+        false => print_table(PERMISSION_HEADINGS, rights.iter().map(cells)),
+    })
 }
 
 /// Reads the permissions of a role. The role `root` has none, but may do everything.
@@ -306,6 +357,8 @@ pub(crate) struct AccessArgs {
 
 #[derive(Debug, Subcommand)]
 enum AccessCommand {
+    /// Show whether access control is on, who you are, and what you may do
+    Status,
     /// Turn access control on
     Enable {
         /// Refuse nothing, but count by user what would be refused
@@ -319,6 +372,17 @@ enum AccessCommand {
 pub(crate) async fn access(common: &Common, args: AccessArgs) -> Done {
     let client = args.as_member.apply(common)?.client()?;
     match args.command {
+        AccessCommand::Status => {
+            let now = client.read(v1::AccessStatusRequest::default()).await?;
+            show::<v1::AccessStatusReply>(&now.mode, || {
+                let roles = now.roles.join(", ");
+                print_facts(&[("access control", now.mode.clone()), ("user", now.user.clone()), ("roles", roles)]);
+                print_more(PERMISSION_HEADINGS, now.permissions.iter().map(cells));
+                let name = |user: &str| if user.is_empty() { "(no login)".to_owned() } else { user.to_owned() };
+                let counts = now.would_refuse.iter().map(|(user, count)| row![name(user), count]);
+                print_more("USER, WOULD BE REFUSED", counts);
+            })
+        }
         AccessCommand::Enable { observe } => {
             let now = client.read(v1::AccessStatusRequest::default()).await?;
             check_root(&client, &now, observe).await?;
@@ -326,8 +390,8 @@ pub(crate) async fn access(common: &Common, args: AccessArgs) -> Done {
             show::<v1::AccessEnableReply>("access", || match observe {
                 true => {
                     out!("Nothing is refused yet. Each member counts by user what would be refused:");
-                    out!("log in (`{} login {ROOT}`), and run `tenure call access`.", login_again());
-                    out!("As soon as the counts stop growing, run `tenure access enable`.");
+                    out!("log in (`{} login {ROOT}`), and run `{} access status`.", login_again(), again());
+                    out!("As soon as the counts stop growing, run `{} access enable`.", again());
                 }
                 false if now.user.is_empty() => {
                     out!("Access control is on. Next: `{} login {ROOT}`", login_again());
@@ -348,20 +412,20 @@ pub(crate) async fn access(common: &Common, args: AccessArgs) -> Done {
 async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool) -> Result<(), Failure> {
     let refuse = |why: &str, cure: &str| {
         let why = format!("{why}, so no one could change users and roles any more");
-        Err(Failure::new(exit::CONFLICT, why).hint(format!("`{cure}`, then `tenure access enable` again")))
+        Err(Failure::new(exit::CONFLICT, why).hint(format!("`{0} {cure}`, then `{0} access enable` again", again())))
     };
     let root = client.read(v1::UserGetRequest { name: ROOT.to_owned(), ..Default::default() }).await;
     let Some(root) = optional(root)? else {
-        return refuse("user `root` does not exist", "tenure user add root");
+        return refuse("user `root` does not exist", "user add root");
     };
     let root = root.user.unwrap_or_default();
     if !root.roles.iter().any(|role| role == ROOT) {
-        return refuse("user `root` does not have the role `root`", "tenure user grant root root");
+        return refuse("user `root` does not have the role `root`", "user grant root root");
     }
     // With `--observe`, the certificate can be tested before it is needed.
     let is_proved = now.roles.iter().any(|role| role == ROOT);
     if root.no_password && !observe && !is_proved {
-        return refuse("user `root` has no password, and you do not use its certificate", "tenure user password root");
+        return refuse("user `root` has no password, and you do not use its certificate", "user password root");
     }
     Ok(())
 }
@@ -371,7 +435,7 @@ async fn check_root(client: &Client, now: &v1::AccessStatusReply, observe: bool)
 /// Adds a hint about the existing names to a refusal.
 fn none_of(error: Error, what: &str) -> Failure {
     let is_missing = error.code() == Some(Code::NotFound);
-    Failure::from(error).hint_if(is_missing.then(|| format!("`tenure {what} list` shows the existing ones")))
+    Failure::from(error).hint_if(is_missing.then(|| format!("`{} {what} list` shows the existing ones", again())))
 }
 
 #[cfg(test)]

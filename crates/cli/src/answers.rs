@@ -95,6 +95,12 @@ pub(crate) fn keep_answer(message: &'static str, answer: Vec<u8>) {
     }
 }
 
+/// Stores an answer that the command has put together, in place of those that were received.
+pub(crate) fn replace_answer<A: Message + Name>(answer: &A) {
+    take_answers(A::NAME);
+    keep_answer(A::NAME, answer.encode_to_vec());
+}
+
 /// Stores no answers from now on, because this command may run for months.
 pub(crate) fn hear_nothing() {
     *locked(&ANSWERS) = None;
@@ -234,6 +240,13 @@ pub(crate) fn list_names<A: Message + Name>(names: &[impl AsRef<[u8]>], table: i
         }
     }
     Ok(ExitCode::SUCCESS)
+}
+
+/// Says that `--limit` has left items out of a list.
+pub(crate) fn report_limit(shown: usize, has_more: bool) {
+    if has_more {
+        err!("note: --limit ends the list after {shown}, but there are more");
+    }
 }
 
 /// Prints a name on its own line, as input for other commands. Only line breaks are escaped.

@@ -13,16 +13,15 @@ use serde_json::{Value, json};
 use tenure_server::json::{self, Shape};
 
 use crate::answers::{document_of, print_table, show_all, show_document, show_json};
-use crate::common::{Common, Done, Failure, exit, payload, print_failure, quoted, read_file};
-use crate::connection::again;
+use crate::common::{Common, Done, Failure, exit, payload, print_failure, read_file};
 
 /// The field with the id of a request. All changes have it, and reads do not.
 const REQUEST_FIELD: u32 = 15;
 
 #[derive(Debug, Args)]
 #[command(after_help = "Examples:
-  tenure call                                          lists all calls
-  tenure call queues:nack '{\"receipts\": [{\"id\": \"5-0\", \"token\": \"7\"}]}'
+  tenure call   lists all calls
+  tenure call queues:receive '{\"queues\": [\"mails\"], \"worker\": \"me\"}'
   tenure call locks:get '{\"name\": \"nightly\"}'
 
 docs/http.md and /openapi.json of every member describe the fields of each call.")]
@@ -70,11 +69,6 @@ fn name_of(pool: &DescriptorPool, method: &MethodDescriptor) -> Option<String> {
     literal.or_else(|| Some(format!("{}:{}", paths.first()?.split('/').next()?, method.name().to_lowercase())))
 }
 
-/// The command that makes this call, for hints.
-pub(crate) fn command(name: &str, request: &Value) -> String {
-    format!("{} call {name} {}", again(), quoted(&request.to_string()))
-}
-
 pub(crate) async fn run(common: &Common, args: CallArgs) -> Done {
     let Some(name) = args.name else {
         let calls = calls();
@@ -89,9 +83,9 @@ pub(crate) async fn run(common: &Common, args: CallArgs) -> Done {
 async fn make(common: &Common, name: &str, request: &[u8]) -> Result<Value, Failure> {
     let calls = calls();
     let Call { method, .. } = calls.iter().find(|call| call.name == name).ok_or_else(|| {
-        let similar = calls.iter().map(|call| (strsim::jaro(&call.name, name), &*call.name));
-        let best = similar.max_by(|a, b| a.0.total_cmp(&b.0)).filter(|(likeness, _)| *likeness > 0.8);
-        let hint = best.map_or("`tenure call` lists them".to_owned(), |(_, best)| format!("did you mean `{best}`?"));
+        // Only for a typing error: `locks:delete` must not lead to `pools:delete`.
+        let best = calls.iter().map(|call| &call.name).find(|other| strsim::osa_distance(other, name) == 1);
+        let hint = best.map_or("`tenure call` lists them".to_owned(), |best| format!("did you mean `{best}`?"));
         Failure::usage(format!("unknown call `{name}`")).hint(hint)
     })?;
     let shape = Shape::named(method.input().full_name());

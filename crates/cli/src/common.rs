@@ -61,9 +61,20 @@ macro_rules! list {
             after,
             ..Default::default()
         };
-        let items = $client.list($limit.unwrap_or(usize::MAX), page, |reply| (reply.$items, reply.next)).await?;
-        $crate::answers::list::<Reply, _>(&items, $headings, $row)
+        let has_more = std::cell::Cell::new(false);
+        let split = |reply: Reply| {
+            has_more.set(!$crate::common::is_default(&reply.next));
+            (reply.$items, reply.next)
+        };
+        let items = $client.list($limit.unwrap_or(usize::MAX), page, split).await?;
+        let shown = $crate::answers::list::<Reply, _>(&items, $headings, $row);
+        $crate::answers::report_limit(items.len(), has_more.get());
+        shown
     }};
+}
+
+pub(crate) fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
 }
 
 pub(crate) fn print_line(text: fmt::Arguments<'_>) {

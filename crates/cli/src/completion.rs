@@ -25,17 +25,22 @@ const TIMEOUT: &str = "TENURE_COMMAND_TIMEOUT";
 
 /// Values that are names on the server: the name of the value in the help, the commands that have
 /// it, and the command that lists the names. The first match counts.
-const NAMES: [(&str, &str, &str); 16] = [
-    ("NAME", "lock", "lock --output name --list PREFIX"),
-    ("NAME", "elect", "lock --output name --list PREFIX"),
+const NAMES: [(&str, &str, &str); 21] = [
+    ("NAME", "lock, elect", "lock list PREFIX --limit 200"),
     ("KEY", "once", "once list PREFIX --scope= --limit 200"),
     ("CALL", "call", "call"),
     ("KEY", "config", "config list PREFIX --limit 200"),
     ("KEY", "get, put, del, kv, watch", "kv list PREFIX --limit 200"),
-    ("QUEUE", "queue, schedule", "queue list PREFIX --limit 200"),
-    ("QUEUES", "queue", "queue list PREFIX --limit 200"),
+    ("QUEUE", "queue, job, schedule", "queue list PREFIX --limit 200"),
+    ("JOB", "job", "job list --limit 200"),
     ("NAME", "schedule", "schedule list PREFIX --limit 200"),
-    ("POOL", "reserve", "reserve list PREFIX --limit 200"),
+    ("POOL", "reserve, pool", "pool list PREFIX --limit 200"),
+    ("NAME", "counter", "counter list PREFIX --limit 200"),
+    ("SEQUENCE", "counter, sequence", "sequence list PREFIX --limit 200"),
+    ("NAME", "sequence", "sequence list PREFIX --limit 200"),
+    ("NAME", "namespace", "namespace list PREFIX --limit 200"),
+    ("NAME", "context", "context list"),
+    ("PATH", "znode", "znode list --limit 200"),
     ("SERVICE", "service", "service list"),
     ("ID", "session", "session list --limit 200"),
     ("ID|NAME", "member", "member list"),
@@ -101,9 +106,7 @@ fn names(list: &str, begun: &OsStr) -> Vec<CompletionCandidate> {
     let Ok(program) = std::env::current_exe() else { return Vec::new() };
     let mut command = Command::new(program);
     command.args(connection).args(list.split(' ').map(|word| if word == "PREFIX" { begun } else { word }));
-    if !list.contains("--output") {
-        command.args(["--output", "name"]);
-    }
+    command.args(["--output", "name"]);
     let limit = time_limit(&std::env::var(TIMEOUT).unwrap_or_default());
     let answer = command.env(TIMEOUT, limit).stdin(Stdio::null()).stderr(Stdio::null()).output();
     let answer = answer.map(|answer| answer.stdout).unwrap_or_default();

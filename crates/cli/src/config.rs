@@ -26,7 +26,8 @@ use v1::config_watch_reply::Type;
 
 use crate::answers::{ListArgs, change, line, list, moment, newest, show, value_of};
 use crate::common::{
-    Build as _, Common, Done, Failure, either, exit, optional, pair, payload, print_raw, print_value, quoted, read_file,
+    Build as _, Common, Done, Failure, deleted, either, exit, found, optional, pair, payload, print_raw, print_value,
+    quoted, read_file,
 };
 use crate::connection::again;
 use crate::lock::signal;
@@ -37,7 +38,8 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure config put app/limits --file limits.json     publishes a version
   tenure config get app/limits
   tenure config watch app/limits                      prints every change
-  tenure config rollback app/limits 3";
+  tenure config rollback app/limits 3
+  tenure config delete app/limits";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum ConfigCommand {
@@ -62,12 +64,15 @@ pub(crate) enum ConfigCommand {
         labels: Vec<(String, String)>,
     },
     /// Print the content of a key
-    #[command(disable_version_flag = true, alias = "show")]
+    #[command(disable_version_flag = true)]
     Get {
         key: String,
         /// Print this version [default: the current one]
         #[arg(long, value_name = "N")]
         version: Option<u64>,
+        /// Print its schema instead
+        #[arg(long, conflicts_with = "version")]
+        schema: bool,
         #[command(flatten)]
         instance: Instance,
     },
@@ -82,6 +87,27 @@ pub(crate) enum ConfigCommand {
         expect: Expect,
         #[command(flatten)]
         note: Note,
+    },
+    /// Change which instances get the candidate
+    Stage {
+        #[command(flatten)]
+        candidate: Candidate,
+        /// Percentage of the instances
+        #[arg(value_parser = share, add = ZeroIsAValue)]
+        percent: u32,
+        /// Only instances with this label; repeatable
+        #[arg(long = "label", value_name = "NAME=VALUE", value_parser = pair)]
+        labels: Vec<(String, String)>,
+    },
+    /// Give the candidate to all instances
+    Promote(Candidate),
+    /// Drop the candidate
+    Abort(Candidate),
+    /// Set the JSON Schema that new versions must match; an empty one removes it
+    SetSchema {
+        key: String,
+        #[command(flatten)]
+        content: Content,
     },
     /// Print a key now and after every change
     Watch {
@@ -98,8 +124,48 @@ pub(crate) enum ConfigCommand {
     /// Run a command with its settings in a file that is updated
     Run(RunArgs),
     /// List keys with their current versions
-    #[command(visible_alias = "ls")]
-    List(ListArgs),
+    List {
+        #[command(flatten)]
+        of: ListArgs,
+        /// Include keys that are deleted or only have a candidate
+        #[arg(long, short)]
+        all: bool,
+    },
+    /// Delete a key; its history stays
+    Delete {
+        key: String,
+        /// Only if this is the current version (exit code 10)
+        #[arg(long, value_name = "N")]
+        if_version: Option<u64>,
+        #[command(flatten)]
+        note: Note,
+        /// Also delete its history and its schema, permanently
+        #[arg(long, conflicts_with_all = ["if_version", "reason"])]
+        purge: bool,
+    },
+}
+
+/// Selects the candidate of a key.
+#[derive(Debug, Args)]
+pub(crate) struct Candidate {
+    key: String,
+    /// Only if this version is the candidate (exit code 10)
+    #[arg(long, value_name = "N")]
+    if_version: Option<u64>,
+}
+
+impl Candidate {
+    async fn version(&self, client: &Client) -> Result<u64, Failure> {
+        let version = match self.if_version {
+            Some(version) => version,
+            None => history(client, &self.key).await?.candidate_version,
+        };
+        found(Some(version).filter(|version| *version > 0), "a candidate of", &self.key)
+    }
+}
+
+async fn history(client: &Client, key: &str) -> Result<v1::ConfigHistoryReply, Error> {
+    client.read(v1::ConfigHistoryRequest { key: key.to_owned(), ..Default::default() }).await
 }
 
 /// The content to publish.
@@ -193,14 +259,19 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
             };
             changed("published", &key, client.change(request).await)
         }
-        ConfigCommand::Get { key, version, instance } => {
+        ConfigCommand::Get { key, schema: true, .. } => {
+            let reply =
+                client.read(v1::ConfigGetRequest { key: key.clone(), schema: true, ..Default::default() }).await?;
+            let text = found(Some(reply.schema_text).filter(|text| !text.is_empty()), "a schema of", &key)?;
+            show::<v1::ConfigGetReply>(key, || print_value(text.as_bytes()))
+        }
+        ConfigCommand::Get { key, version, instance, .. } => {
             let it = instance.read(&client, &key, version).await.map_err(|error| failure(&key, error))?;
             let it = it.ok_or_else(|| missing(&key, version))?;
             show::<v1::ConfigGetReply>(key, || print_value(either(&it.content, &it.content_bytes)))
         }
         ConfigCommand::History { key } => {
-            let request = v1::ConfigHistoryRequest { key: key.clone(), ..Default::default() };
-            let versions = client.read(request).await.map_err(|error| failure(&key, error))?.versions;
+            let versions = history(&client, &key).await.map_err(|error| failure(&key, error))?.versions;
             let headings = "VERSION, STATE, PUBLISHED, DIGEST, AUTHOR, COMMENT";
             list::<v1::ConfigHistoryReply, _>(&versions, headings, |it| {
                 let state = match it {
@@ -224,20 +295,68 @@ pub(crate) async fn run(common: &Common, command: ConfigCommand) -> Done {
             };
             changed("rolled back", &key, client.change(request).await)
         }
+        ConfigCommand::Stage { candidate, percent, labels } => {
+            let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
+            let rollout = Some(v1::ConfigRollout { share: percent, labels: labels.into_iter().collect() });
+            let request = v1::ConfigStageRequest { key, version, rollout, ..Default::default() };
+            changed("staged", &candidate.key, client.change(request).await)
+        }
+        ConfigCommand::Promote(candidate) => {
+            let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
+            let request = v1::ConfigPromoteRequest { key, version, ..Default::default() };
+            changed("promoted", &candidate.key, client.change(request).await)
+        }
+        ConfigCommand::Abort(candidate) => {
+            let (key, version) = (candidate.key.clone(), candidate.version(&client).await?);
+            let request = v1::ConfigAbortRequest { key, version, ..Default::default() };
+            changed("aborted", &candidate.key, client.change(request).await)
+        }
+        ConfigCommand::SetSchema { key, content } => {
+            let schema = String::from_utf8(content.read()?).map_err(|_| Failure::usage("the schema is not UTF-8"))?;
+            let request = v1::ConfigSetSchemaRequest { key: key.clone(), schema, ..Default::default() };
+            changed("schema set", &key, client.change(request).await)
+        }
+        ConfigCommand::Delete { key, if_version, note, purge } => {
+            let request = v1::ConfigDeleteRequest { key: key.clone(), ..Default::default() };
+            let request = if purge {
+                let stored = optional(history(&client, &key).await)?.unwrap_or_default();
+                let Some(newest) = stored.versions.first() else {
+                    return show::<v1::ConfigChangeReply>(key, || deleted(false));
+                };
+                v1::ConfigDeleteRequest { purge_version: Some(newest.version), ..request }
+            } else {
+                v1::ConfigDeleteRequest { author: note.by, comment: note.reason, expect_version: if_version, ..request }
+            };
+            let reply = optional(client.change(request).await).map_err(|error| failure(&key, error))?;
+            show::<v1::ConfigChangeReply>(key, || deleted(reply.is_some()))
+        }
         ConfigCommand::Watch { key, prefix, instance, limit } => {
             let watching = instance.watch(&common.patient_client()?, &key).set_if(prefix, WatchConfig::prefix);
             watch(watching, &key, limit).await
         }
         ConfigCommand::Run(args) => run_command(common, args).await,
-        ConfigCommand::List(args) => {
-            let headings = "KEY, VERSION, SCHEMA, TYPE, PUBLISHED, AUTHOR";
-            list!(client, ConfigListRequest { prefix: args.prefix } => configs, args.limit, headings, |it| {
-                let schema = if it.schema == 0 { "-".to_owned() } else { it.schema.to_string() };
-                let media = if it.media_type.is_empty() { "-" } else { &it.media_type };
-                row![it.key, it.version, schema, media, moment(it.time_ms), it.author]
-            })
+        ConfigCommand::List { of, all } => list_keys(&client, &of, all).await,
+    }
+}
+
+async fn list_keys(client: &Client, of: &ListArgs, all: bool) -> Done {
+    let headings = "KEY, VERSION, SCHEMA, TYPE, PUBLISHED, AUTHOR";
+    let shown = list!(client, ConfigListRequest { prefix: of.prefix, deleted: all } => configs, of.limit, headings, |it| {
+        let state = if it.deleted { " (deleted)" } else if it.candidate { " (candidate)" } else { "" };
+        let version = format!("{}{state}", it.version);
+        let schema = if it.schema == 0 { "-".to_owned() } else { it.schema.to_string() };
+        let media = if it.media_type.is_empty() { "-" } else { &it.media_type };
+        row![it.key, version, schema, media, moment(it.time_ms), it.author]
+    })?;
+    if !all && of.limit.is_none() {
+        let request = v1::ConfigListRequest { prefix: of.prefix.clone(), deleted: true, ..Default::default() };
+        let page = |after, limit| v1::ConfigListRequest { after, limit: Some(limit), ..request.clone() };
+        let keys = client.list(usize::MAX, page, |reply| (reply.configs, reply.next)).await?;
+        if keys.iter().any(|it| it.deleted || it.candidate) {
+            err!("note: keys that are deleted or only have a candidate are left out; --all includes them");
         }
     }
+    Ok(shown)
 }
 
 /// Shows the state after a change.

@@ -757,8 +757,9 @@ The file is ~/.config/tenure/contexts.toml. Set TENURE_CONTEXTS to use another f
 #[derive(Debug, Subcommand)]
 pub(crate) enum ContextCommand {
     /// List the contexts
-    #[command(visible_alias = "ls")]
     List,
+    /// Show the flags of a context
+    Get { name: String },
     /// Use a context in every command that does not name another one
     Use { name: String },
     /// Create or change a context, with the connection flags of this command
@@ -767,7 +768,6 @@ pub(crate) enum ContextCommand {
     #[command(visible_alias = "set")]
     Put { name: String },
     /// Delete a context with its login
-    #[command(visible_aliases = ["del", "rm"])]
     Delete { name: String },
 }
 
@@ -784,6 +784,12 @@ pub(crate) fn run(common: &Common, command: ContextCommand) -> Done {
                     row![name, yes(current), endpoints, namespace, user, yes(it.token.is_some())]
                 });
                 print_table("NAME, IN USE, ENDPOINTS, NAMESPACE, USER, LOGGED IN", rows);
+            });
+        }
+        ContextCommand::Get { name } => {
+            let context = contexts.get(&name)?;
+            return crate::answers::show_document(&name, context.document(&name, contexts.is_current(&name)), || {
+                print_table("FLAG, VALUE", context.flags.iter().map(|(flag, value)| row![flag, value]));
             });
         }
         ContextCommand::Use { name } => {

@@ -22,7 +22,7 @@ use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
 
 use crate::answers::{print_table, span_ms};
-use crate::common::{Common, Done, Failure, duration, exit, quoted};
+use crate::common::{Common, Done, Failure, deleted, duration, exit, found, optional, quoted};
 use crate::connection::again;
 use crate::once::{DecisionArg, ResultArgs};
 use crate::serve;
@@ -35,8 +35,8 @@ const FOLDER: &str = "tenure-gate";
 const SERVERS_FILE: &str = "servers";
 /// Metadata in the registry of a gate that runs the member with the records.
 const OWNS_RECORDS: &str = "owns-records";
-/// The most records that one command reads.
-const LIST_MAX: usize = 100_000;
+/// The state of a request with an unknown outcome.
+const UNKNOWN: &str = "needs-reconcile";
 
 #[derive(Debug, Args)]
 #[command(
@@ -82,9 +82,23 @@ pub(crate) struct GateArgs {
 #[derive(Debug, Subcommand)]
 enum Verb {
     /// List requests with an unknown outcome
-    #[command(visible_alias = "ls")]
-    List(Which),
-    /// Decide the outcome of such requests
+    List {
+        #[command(flatten)]
+        which: Which,
+        /// Include requests that are running or finished
+        #[arg(long, short)]
+        all: bool,
+    },
+    /// Show the requests with a key, in any state
+    Get { key: String },
+    /// Forget a key, so that its request can run again
+    Delete {
+        key: String,
+        /// Forget it even if several callers or services have used it
+        #[arg(long)]
+        yes: bool,
+    },
+    /// Decide about requests with an unknown outcome
     Settle {
         /// What happened
         #[arg(value_enum)]
@@ -100,7 +114,7 @@ enum Verb {
 }
 
 /// Selects requests.
-#[derive(Debug, Args)]
+#[derive(Debug, Default, Args)]
 struct Which {
     /// Idempotency key [default: every key]
     key: Option<String>,
@@ -357,9 +371,30 @@ async fn meet_others(
 async fn decide(common: &Common, verb: Verb) -> Done {
     let client = common.client()?;
     match verb {
-        Verb::List(which) => {
-            let open = undecided(&client, &which).await?;
+        Verb::List { which, all: true } => print(&requests(&client, &which, "").await?),
+        Verb::Get { key } => {
+            let matching = requests(&client, &Which { key: Some(key.clone()), ..Which::default() }, "").await?;
+            found(matching.iter().find(|(it, _)| is_request(it)), "a request with the key", key)?;
+            print(&matching);
+        }
+        Verb::Delete { key, yes } => {
+            let matching = requests(&client, &Which { key: Some(key), ..Which::default() }, "").await?;
+            let count = matching.iter().filter(|(it, _)| is_request(it)).count();
+            if count > 1 && !yes {
+                print(&matching);
+                let why = format!("{count} requests have this key, and nothing was deleted");
+                return Err(Failure::usage(why).hint("--yes deletes all of them"));
+            }
+            for (it, _) in &matching {
+                let (scope, key, attempt) = (it.scope.clone(), it.key.clone(), Some(it.attempt));
+                client.change(v1::IdempotencyDeleteRequest { scope, key, attempt, ..Default::default() }).await?;
+            }
+            deleted(count > 0);
+        }
+        Verb::List { which, all: false } => {
+            let open = requests(&client, &which, UNKNOWN).await?;
             print(&open);
+            err!("note: only requests with an unknown outcome are listed; --all includes the others");
             let again = again();
             match open.first() {
                 Some((first, _)) => {
@@ -376,7 +411,7 @@ async fn decide(common: &Common, verb: Verb) -> Done {
             }
         }
         Verb::Settle { decision, which, yes, result } => {
-            let open = undecided(&client, &which).await?;
+            let open = requests(&client, &which, UNKNOWN).await?;
             let one = which.key.as_ref().filter(|_| open.len() <= 1);
             if open.is_empty() {
                 let of_key =
@@ -422,17 +457,17 @@ async fn print_owners(common: &Common, client: &Client) {
     err!("{whose} at {here}. Any other gate prints the right address in its line `records:`; use it with --endpoints");
 }
 
-/// Requests with an unknown outcome, each with the status that the application answered.
-async fn undecided(client: &Client, which: &Which) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
+/// The requests in a state (empty: in any), each with the status that the application answered.
+async fn requests(client: &Client, which: &Which, state: &str) -> Result<Vec<(IdempotencyRecord, String)>, Failure> {
     let mut open = Vec::new();
     let page = |after, limit| v1::IdempotencyListRequest {
         all_scopes: true,
-        state: "needs-reconcile".to_owned(),
+        state: state.to_owned(),
         limit: Some(limit),
         after,
         ..Default::default()
     };
-    for record in client.list(LIST_MAX, page, |reply| (reply.records, reply.next)).await? {
+    for record in client.list(usize::MAX, page, |reply| (reply.records, reply.next)).await? {
         let (method, path) = record.note.split_once(' ').unwrap_or_default();
         let fits = record.scope.starts_with(SCOPE_PREFIX)
             && which.key.as_ref().is_none_or(|key| *key == record.key)
@@ -444,9 +479,11 @@ async fn undecided(client: &Client, which: &Which) -> Result<Vec<(IdempotencyRec
         if !fits {
             continue;
         }
-        let whole = client.idempotent(&record.scope).get(&record.key).await?;
-        let answered = whole.checkpoints.iter().rfind(|point| point.name == ANSWER);
-        let answered = answered.map_or("no answer".into(), |point| point.data.clone());
+        // The record may have expired since it was listed.
+        let Some(whole) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
+        let answered = whole.checkpoints.iter().rfind(|point| point.name == ANSWER).map(|point| point.data.clone());
+        let answered = whole.result.map(|result| result.status.to_string()).or(answered);
+        let answered = answered.unwrap_or_else(|| "no answer".to_owned());
         if which.answered.as_ref().is_none_or(|wanted| *wanted == answered) {
             open.push((record, answered));
         }
@@ -454,10 +491,16 @@ async fn undecided(client: &Client, which: &Which) -> Result<Vec<(IdempotencyRec
     Ok(open)
 }
 
+/// The gate keeps a second record for many requests, to recognise a retry with other credentials.
+/// That record has no method and path.
+fn is_request(record: &IdempotencyRecord) -> bool {
+    !record.note.is_empty()
+}
+
 fn print(open: &[(IdempotencyRecord, String)]) {
-    let rows = open.iter().map(|(it, answered)| {
+    let rows = open.iter().filter(|(it, _)| is_request(it)).map(|(it, answered)| {
         let caller = percent_decoded(it.scope.trim_start_matches(SCOPE_PREFIX).split(' ').nth(1).unwrap_or_default());
-        row![it.key, it.note, answered, span_ms(it.since_ms), caller]
+        row![it.key, it.note, it.state, answered, span_ms(it.since_ms), caller]
     });
-    print_table("KEY, REQUEST, ANSWERED, SINCE, CALLER", rows);
+    print_table("KEY, REQUEST, STATE, ANSWERED, SINCE, CALLER", rows);
 }

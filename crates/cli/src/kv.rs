@@ -11,7 +11,7 @@ use prost::{Message, Name};
 use tenure_client::{Client, Code, Delete, LockProof, Put, Range, Record};
 use tenure_wire::tenure::v1;
 
-use crate::answers::{Output, list_names, output, print_name, print_table, shortened, show};
+use crate::answers::{Output, list_names, output, print_name, print_table, report_limit, shortened, show};
 use crate::common::{
     Build as _, Common, Done, Failure, fenced_by_lock, found, payload, print_raw, print_value, quoted_bytes, readable,
 };
@@ -24,7 +24,6 @@ const PAGE_MAX: u32 = 10_000;
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum KvCommand {
     /// List keys with their versions
-    #[command(visible_alias = "ls")]
     List {
         /// Only keys that begin with this
         #[arg(default_value = "", hide_default_value = true)]
@@ -33,6 +32,13 @@ pub(crate) enum KvCommand {
         #[arg(long, value_name = "N")]
         limit: Option<usize>,
     },
+    /// Print the value of a key, like `tenure get`
+    Get(GetArgs),
+    /// Write a key, like `tenure put`
+    #[command(alias = "set")]
+    Put(PutArgs),
+    /// Delete a key, like `tenure del`
+    Delete(DeleteArgs),
 }
 
 /// The selected keys.
@@ -168,9 +174,11 @@ fn own_session(name: &str, token: &str) -> u64 {
 }
 
 pub(crate) async fn run(common: &Common, command: KvCommand) -> Done {
-    let client = common.client()?;
     match command {
-        KvCommand::List { prefix, limit } => list_keys(&client, prefix.into_vec(), limit).await,
+        KvCommand::List { prefix, limit } => list_keys(&common.client()?, prefix.into_vec(), limit).await,
+        KvCommand::Get(args) => get(common, args).await,
+        KvCommand::Put(args) => put(common, args).await,
+        KvCommand::Delete(args) => delete(common, args).await,
     }
 }
 
@@ -194,6 +202,7 @@ pub(crate) async fn get(common: &Common, args: GetArgs) -> Done {
         [record] if one && !args.keys_only => print_value(&record.value),
         records => print_records(records, args.print_value_only, args.keys_only),
     })?;
+    report_limit(range.records.len(), args.limit > 0 && !args.count_only && range.count > range.records.len() as u64);
     if args.stale && output() == Output::Table {
         let age = range.age.map_or("of unknown age".to_owned(), |age| format!("at most {} ms old", age.as_millis()));
         err!("revision {}, {age}", range.revision);
@@ -208,10 +217,12 @@ async fn list_keys(client: &Client, prefix: Vec<u8>, limit: Option<usize>) -> Do
         _ => range.all().await?,
     };
     let records = &found.records[..found.records.len().min(limit.unwrap_or(usize::MAX))];
-    list_names::<v1::RangeReply>(&keys_of(records), || {
+    let shown = list_names::<v1::RangeReply>(&keys_of(records), || {
         let row = |it: &Record| row![readable(&it.key, &[]), it.version, it.mod_revision, shortened(&it.value)];
         print_table("KEY, VERSION, REVISION, VALUE", records.iter().map(row));
-    })
+    });
+    report_limit(records.len(), limit.is_some() && found.count > records.len() as u64);
+    shown
 }
 
 fn keys_of(records: &[Record]) -> Vec<&[u8]> {

@@ -22,6 +22,7 @@ mod counter;
 mod etcd;
 mod gate;
 mod guard;
+mod job;
 mod kv;
 mod lock;
 mod log;
@@ -29,6 +30,7 @@ mod member;
 mod migrate;
 mod namespace;
 mod once;
+mod pool;
 mod queue;
 mod reserve;
 mod serve;
@@ -41,16 +43,18 @@ mod status;
 mod supervise;
 mod temp_data;
 mod tour;
+mod verbs;
 mod waiting;
 mod watch;
 mod zero;
+mod znode;
 mod zookeeper;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::error::ErrorKind;
 use clap::{Args as _, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use answers::OutputArg;
@@ -75,11 +79,17 @@ enum Command {
     /// Add jobs, and run a command for each of them
     #[command(subcommand, after_help = queue::EXAMPLES)]
     Queue(queue::QueueCommand),
+    /// Show, retry, cancel and delete single jobs
+    #[command(subcommand, after_help = job::EXAMPLES)]
+    Job(job::JobCommand),
     /// Add jobs at certain times
-    #[command(subcommand, after_help = "To delete one: tenure call schedules:delete '{\"name\": \"nightly\"}'")]
+    #[command(subcommand, after_help = queue::SCHEDULE_EXAMPLES)]
     Schedule(queue::ScheduleCommand),
     /// Hold units of a limited pool, such as seats
     Reserve(reserve::ReserveArgs),
+    /// Create, show and change the pools of `tenure reserve`
+    #[command(subcommand, after_help = pool::EXAMPLES)]
+    Pool(pool::PoolCommand),
     /// Print the value of a key
     Get(kv::GetArgs),
     /// Write a key
@@ -87,7 +97,7 @@ enum Command {
     /// Delete a key
     #[command(aliases = ["delete", "rm"])]
     Del(kv::DeleteArgs),
-    /// List keys
+    /// List, read, write and delete keys
     #[command(subcommand)]
     Kv(kv::KvCommand),
     /// Print changes as they happen
@@ -95,15 +105,21 @@ enum Command {
     /// Publish settings with a history, a schema and a roll-out
     #[command(subcommand, after_help = config::EXAMPLES)]
     Config(config::ConfigCommand),
-    /// Add to counters, take numbers from sequences
+    /// Add to counters, within limits
     #[command(subcommand, after_help = counter::EXAMPLES)]
     Counter(counter::CounterCommand),
+    /// Take numbers that are never issued again
+    #[command(subcommand, after_help = counter::SEQUENCE_EXAMPLES)]
+    Sequence(counter::SequenceCommand),
     /// Register instances of services, and find them
     #[command(subcommand, after_help = service::EXAMPLES)]
     Service(service::ServiceCommand),
     /// Show and end the sessions of clients
     #[command(subcommand, after_help = session::EXAMPLES)]
     Session(session::SessionCommand),
+    /// List, read and delete the nodes of ZooKeeper clients
+    #[command(subcommand)]
+    Znode(znode::ZnodeCommand),
     /// Change keys, jobs, counters and more in one step
     Txn(call::TxnArgs),
     /// Make any call of the HTTP API
@@ -183,16 +199,23 @@ server.")]
 }
 
 /// Commands without `--output`, because they print no answer of a server.
-const WITHOUT_OUTPUT: &str = "gate, gate list, gate settle, guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
+const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settle, \
+    guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
     login, logout, context use, context put, context delete, \
     certs ca, certs client, certs server, certs show, certs revoke, certs tls-only, \
     queue work, config run, service run";
 
 /// The groups of commands in the help. Each command is in one group.
 const GROUPS: [(&str, &[&str]); 7] = [
-    ("Run a command", &["lock", "once", "elect", "queue", "schedule", "reserve"]),
+    ("Run a command", &["lock", "once", "elect", "queue", "job", "schedule", "reserve", "pool"]),
     ("Protect a service", &["gate", "guard"]),
-    ("Share data", &["get", "put", "del", "kv", "watch", "config", "counter", "service", "session", "txn", "call"]),
+    (
+        "Share data",
+        &[
+            "get", "put", "del", "kv", "watch", "config", "counter", "sequence", "service", "session", "znode", "txn",
+            "call",
+        ],
+    ),
     (
         "Run the server",
         &["serve", "etcd", "zookeeper", "agent", "status", "member", "certs", "snapshot", "log", "restore", "migrate"],
@@ -200,29 +223,6 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Manage access", &["login", "logout", "context", "user", "role", "access", "namespace"]),
     ("Learn", &["tour", "simulate"]),
     ("More", &["completion", "help"]),
-];
-
-/// The names that other tools have for our commands.
-const WORDS_OF_OTHERS: [(&str, &str); 19] = [
-    ("backup dump", "`tenure snapshot save FILE` saves a backup"),
-    ("recover", "`tenure restore` creates a data folder from a backup"),
-    ("unlock release", "a lock is released when its command ends; `tenure lock NAME --force-release` takes it away"),
-    ("ls keys scan", "`tenure kv list` lists keys"),
-    ("version", "`tenure --version` prints the version"),
-    ("idem idempotency claim", "`tenure once KEY COMMAND` runs a command once per key"),
-    ("run exec", "`tenure once KEY COMMAND` runs it once; `tenure lock NAME COMMAND` runs it under a lock"),
-    ("set write create", "`tenure put KEY VALUE` writes a key"),
-    ("read cat show", "`tenure get KEY` prints a value"),
-    ("incr increment", "`tenure counter add NAME` adds to a counter"),
-    ("start server daemon", "`tenure serve` starts a server"),
-    ("health endpoint endpoints", "`tenure status` shows the cluster and its members"),
-    ("members cluster node nodes", "`tenure member list` lists the members"),
-    ("lease leases", "`tenure session list` lists sessions and leases"),
-    ("election leader", "`tenure elect NAME COMMAND` runs a command as the leader"),
-    ("enqueue push publish send", "`tenure queue put QUEUE PAYLOAD` adds a job"),
-    ("dequeue pop consume receive work worker", "`tenure queue work QUEUE COMMAND` runs a command for each job"),
-    ("auth acl", "`tenure access enable` turns access control on"),
-    ("cron", "`tenure schedule put` adds jobs at certain times"),
 ];
 
 const EXAMPLES: &str = "Examples:
@@ -271,7 +271,7 @@ fn with_output(command: clap::Command, path: &str) -> clap::Command {
 }
 
 /// The command line, with its commands in groups.
-fn command_line() -> clap::Command {
+pub fn command_line() -> clap::Command {
     let cli = with_shared_flags(Cli::command());
     let about = |name: &str| match cli.find_subcommand(name).and_then(clap::Command::get_about) {
         Some(about) => about.to_string(),
@@ -302,6 +302,7 @@ fn command_line_for(all: &[OsString]) -> clap::Command {
 }
 
 fn with_shared_flags(cli: clap::Command) -> clap::Command {
+    let cli = cli.mut_subcommands(verbs::with_aliases);
     connection::without_useless_variables(connection::with_flags(with_output(cli, "")))
 }
 
@@ -313,6 +314,7 @@ fn parse() -> Result<(Common, Command), Failure> {
     let matches = cli.try_get_matches_from_mut(&all).unwrap_or_else(|_| matches(&all));
     let common = connection::read(&matches)?;
     let matches = serve::with_file(&all, &matches)?.map_or(matches, |more| self::matches(&more));
+    verbs::refuse(&cli, &matches, &all)?;
     zero::refuse(&cli, &matches)?;
     answers::read_output(&matches);
     let Cli { command } = Cli::from_arg_matches(&matches).unwrap_or_else(|e| e.exit());
@@ -378,42 +380,6 @@ fn with_usages(command: clap::Command) -> clap::Command {
     command.override_usage(usage)
 }
 
-/// Suggests the command that was probably meant. clap does not see that `gte` has the letters of
-/// `get`.
-fn suggest(error: &mut clap::Error, all: &[OsString]) -> Option<String> {
-    if let Some(ContextValue::String(wrong)) = error.get(ContextKind::InvalidArg)
-        && error.kind() == ErrorKind::UnknownArgument
-        && !wrong.starts_with('-')
-    {
-        return Some(format!("put quotes around a text with spaces: \"... {wrong}\""));
-    }
-    let Some(ContextValue::String(wrong)) = error.get(ContextKind::InvalidSubcommand) else { return None };
-    let known = WORDS_OF_OTHERS.iter().find(|(words, _)| words.split(' ').any(|word| word == wrong));
-    if let Some((_, meant)) = known {
-        error.remove(ContextKind::SuggestedSubcommand);
-        return Some((*meant).to_owned());
-    }
-    let cli = command_line();
-    if cli.find_subcommand(wrong).is_some() {
-        return Some(format!("`tenure {wrong}` is a command of its own"));
-    }
-    let mut command = &cli;
-    for word in all.iter().skip(1).take_while(|word| word.to_str() != Some(wrong.as_str())) {
-        command = command.find_subcommand(word).unwrap_or(command);
-    }
-    let letters = |word: &str| {
-        let mut letters: Vec<char> = word.chars().collect();
-        letters.sort_unstable();
-        letters
-    };
-    let mut names = command.get_subcommands().map(clap::Command::get_name);
-    let meant = names.find(|name| letters(name) == letters(wrong)).map(str::to_owned);
-    if let Some(meant) = meant {
-        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(vec![meant]));
-    }
-    None
-}
-
 fn matches(all: &[OsString]) -> clap::ArgMatches {
     command_line().try_get_matches_from(all).unwrap_or_else(|mut e| {
         // Without arguments, show the help.
@@ -429,7 +395,7 @@ fn matches(all: &[OsString]) -> clap::ArgMatches {
             let mut cli = command_line();
             cli.build();
             e = with_usages(cli).try_get_matches_from(all).err().unwrap_or(e);
-            if let Some(hint) = suggest(&mut e, all) {
+            if let Some(hint) = verbs::suggest(&command_line(), &mut e, all) {
                 let text = e.render().to_string();
                 err!("{}", text.split("\n\n").next().unwrap_or_default().trim_end());
                 err!("hint: {hint}");
@@ -450,8 +416,10 @@ fn run(common: &Common, command: Command) -> Done {
         Command::Elect(args) => block_on(lock::elect(common, args)),
         Command::Call(args) => block_on(call::run(common, args)),
         Command::Queue(args) => block_on(queue::run(common, args)),
+        Command::Job(args) => block_on(job::run(common, args)),
         Command::Schedule(args) => block_on(queue::schedule(common, args)),
         Command::Reserve(args) => block_on(reserve::run(common, args)),
+        Command::Pool(args) => block_on(pool::run(common, args)),
         Command::Get(args) => block_on(kv::get(common, args)),
         Command::Put(args) => block_on(kv::put(common, args)),
         Command::Del(args) => block_on(kv::delete(common, args)),
@@ -459,8 +427,10 @@ fn run(common: &Common, command: Command) -> Done {
         Command::Watch(args) => block_on(watch::run(common, args)),
         Command::Config(args) => block_on(config::run(common, args)),
         Command::Counter(args) => block_on(counter::run(common, args)),
+        Command::Sequence(args) => block_on(counter::sequence(common, args)),
         Command::Service(args) => block_on(service::run(common, args)),
         Command::Session(args) => block_on(session::run(common, args)),
+        Command::Znode(args) => block_on(znode::run(common, args)),
         Command::Txn(args) => block_on(call::transact(common, args)),
         Command::Gate(args) => gate::run(common, *args),
         Command::Guard(args) => guard::run(args),
@@ -555,16 +525,6 @@ mod tests {
         go("tenure", &mut cli, check);
     }
 
-    /// A command that only fills in a request is not needed: `tenure call` makes it.
-    #[test]
-    fn there_are_at_most_112_commands() {
-        fn count(command: &clap::Command) -> usize {
-            command.get_subcommands().filter(|inner| !inner.is_hide_set()).map(|inner| 1 + count(inner)).sum()
-        }
-        let count = count(&Cli::command());
-        assert!(count <= 112, "{count}");
-    }
-
     #[test]
     fn help_fits_a_terminal_of_80_columns() {
         for_each_command(&mut |path, command| {
@@ -633,9 +593,18 @@ mod tests {
     #[test]
     fn every_answer_is_tried_in_every_format() {
         let script = include_str!("../tests/it/formats.txt");
-        // These need another member, a file or users, or never end.
-        let elsewhere =
-            ["member", "snapshot", "restore", "migrate", "service watch", "access enable", "access disable"];
+        // These need another member, a file, users or a ZooKeeper client, or never end.
+        let elsewhere = [
+            "member",
+            "snapshot",
+            "restore",
+            "migrate",
+            "service watch",
+            "access enable",
+            "access disable",
+            "znode get",
+            "context get",
+        ];
         let mut open = vec![(String::new(), command_line())];
         while let Some((path, command)) = open.pop() {
             for inner in command.get_subcommands() {

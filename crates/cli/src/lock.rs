@@ -16,16 +16,17 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use clap::builder::TypedValueParser;
-use clap::{Args, ValueEnum};
+use clap::{Args, Subcommand, ValueEnum};
 use rustix::process::Signal;
 use tenure_client::{Acquire, Client, Code, Error, LockGuard, Session};
 use tenure_wire::tenure::v1;
 use tokio::time::timeout;
 
-use crate::answers::{Output, line, print_as, print_more, shortened, show, span, span_ms};
+use crate::answers::{ListArgs, Output, line, print_as, print_more, shortened, show, span, span_ms};
 use crate::common::{Build as _, Common, Done, Failure, duration, either, exit, hostname, one_of, quoted};
 use crate::connection::again;
 use crate::supervise::{self, Ended, Leftovers, Signals, Standing};
+use crate::verbs::as_a_name;
 use crate::waiting::{Reason, visibly, who};
 use crate::watch::watch_thing;
 use crate::zero::ZeroIsAValue;
@@ -40,12 +41,15 @@ const END_OF_SESSION: Duration = Duration::from_millis(300);
 /// Run a command while holding a lock; the short flags are those of flock(1)
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "tenure lock [OPTIONS] NAME COMMAND [ARGS]...\n       tenure lock NAME --show | --resize N\n       tenure lock NAME --force-release --token N --reason TEXT\n       tenure lock --list [PREFIX]",
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    override_usage = "tenure lock [OPTIONS] NAME COMMAND [ARGS]...\n       tenure lock list|get|release|resize ...",
     after_help = format!("Examples:
   tenure lock nightly-report --wait 5m ./report.sh
   tenure lock gpu --permits 1 --of 4 ./train.sh   $TENURE_SLOTS says which
-  tenure lock nightly-report --show               holder, waiters and history
-  tenure lock --list                              the locks that are held
+  tenure lock get nightly-report                  holder, waiters and history
+  tenure lock list                                the locks that are held
+  tenure lock -w 5m -- release ./release.sh       a lock named like a verb
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) another holds the lock; \
 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 invalid arguments; \
@@ -58,7 +62,9 @@ it also has ETCD_LOCK_KEY, ETCD_LOCK_REV and CONSUL_LOCK_HELD.
 {}", supervise::PROMISE)
 )]
 pub(crate) struct LockArgs {
-    /// Name of the lock; with --list, a prefix
+    #[command(subcommand)]
+    verb: Option<LockCommand>,
+    /// Name of the lock
     #[arg(required_unless_present = "list", add = ZeroIsAValue)]
     name: Option<String>,
     /// Wait at most this long for the lock
@@ -88,23 +94,18 @@ pub(crate) struct LockArgs {
     /// Keep the lock at least this long, even if the command ends sooner
     #[arg(long, value_name = "DURATION", value_parser = duration, add = ZeroIsAValue)]
     min_hold: Option<Duration>,
-    /// List the locks that are held
-    #[arg(long, conflicts_with_all = ["show", "force_release", "resize"])]
+    /// The same as the verb `list`. This and the next flags work with any name, even a verb
+    #[arg(long, hide = true, conflicts_with_all = ["show", "force_release", "resize"])]
     list: bool,
-    /// Show the holders, the waiters and the history of the lock
-    #[arg(long, conflicts_with_all = ["force_release", "resize"])]
+    #[arg(long, hide = true, conflicts_with_all = ["force_release", "resize"])]
     show: bool,
-    /// Take the lock away from its holder
-    #[arg(long, requires = "token", requires = "reason", conflicts_with = "resize")]
+    #[arg(long, hide = true, requires = "token", requires = "reason", conflicts_with = "resize")]
     force_release: bool,
-    /// Token of the grant to take away
-    #[arg(long, value_name = "N", requires = "force_release")]
+    #[arg(long, hide = true, value_name = "N", requires = "force_release")]
     token: Option<u64>,
-    /// Why it is taken away; --show shows it
-    #[arg(long, value_name = "TEXT", requires = "force_release")]
+    #[arg(long, hide = true, value_name = "TEXT", requires = "force_release")]
     reason: Option<String>,
-    /// Change the number of permits of the lock
-    #[arg(long, value_name = "N")]
+    #[arg(long, hide = true, value_name = "N")]
     resize: Option<u32>,
     /// Hold it alone; this is the default
     #[arg(long, short = 'x')]
@@ -115,6 +116,34 @@ pub(crate) struct LockArgs {
     /// The command and its arguments, including all flags after it
     #[arg(trailing_var_arg = true, value_name = "COMMAND")]
     command: Vec<OsString>,
+}
+
+#[derive(Debug, Subcommand)]
+enum LockCommand {
+    #[command(flatten)]
+    Shared(Verb),
+    /// Change the number of permits of a lock
+    Resize { name: String, permits: u32 },
+}
+
+/// The verbs of both `lock` and `elect`.
+#[derive(Debug, Subcommand)]
+enum Verb {
+    /// List the locks and elections that have a holder
+    List(ListArgs),
+    /// Show the holders, the waiters and the history
+    Get { name: String },
+    /// Take it away from its holder, by force
+    #[command(visible_alias = "delete")]
+    Release {
+        name: String,
+        /// Token of the grant to take away; without it, the holder and its token are only shown
+        #[arg(long, value_name = "N")]
+        token: Option<u64>,
+        /// Why it is taken away; `get` shows it
+        #[arg(long, default_value = "no reason was given", hide_default_value = true, value_name = "TEXT")]
+        reason: String,
+    },
 }
 
 /// How a command runs while it holds a lock.
@@ -190,6 +219,16 @@ impl LockArgs {
             .hint("leave them out to run one"))
     }
 
+    fn verb_of_flags(&self) -> LockCommand {
+        let name = self.name().to_owned();
+        LockCommand::Shared(match (self.resize, self.reason.clone()) {
+            (Some(permits), _) => return LockCommand::Resize { name, permits },
+            (_, Some(reason)) => Verb::Release { name, token: self.token, reason },
+            _ if self.list => Verb::List(ListArgs { prefix: name, limit: None }),
+            _ => Verb::Get { name },
+        })
+    }
+
     fn check(&self) -> Result<(), Failure> {
         let name = self.name();
         if let (Some(permits), Some(of)) = (self.permits, self.of)
@@ -202,7 +241,7 @@ impl LockArgs {
         }
         if self.command.is_empty() {
             return Err(Failure::usage(format!("no command to run while `{name}` is held")).hint(format!(
-                "`{} lock {} --show` shows who holds it",
+                "`{} lock get {}` shows who holds it",
                 again(),
                 quoted(name)
             )));
@@ -231,7 +270,12 @@ fn format(word: &std::ffi::OsStr) -> Option<Output> {
 pub(crate) async fn run(common: &Common, mut args: LockArgs) -> Done {
     if args.list || args.show || args.force_release || args.resize.is_some() {
         args.read_format()?;
-        return show_or_change(&common.client()?, &args).await;
+        args.verb = Some(args.verb_of_flags());
+    }
+    match args.verb.take() {
+        Some(LockCommand::Shared(verb)) => return run_verb(&common.client()?, "lock", verb).await,
+        Some(LockCommand::Resize { name, permits }) => return resize(&common.client()?, &name, permits).await,
+        None => {}
     }
     args.check()?;
     let locked = Locked {
@@ -248,13 +292,15 @@ pub(crate) async fn run(common: &Common, mut args: LockArgs) -> Done {
 /// Run a command as the only leader, or show who leads
 #[derive(Debug, Args)]
 #[command(
-    override_usage = "tenure elect [OPTIONS] NAME COMMAND [ARGS]...\n       tenure elect NAME [--watch]",
+    args_conflicts_with_subcommands = true,
+    subcommand_negates_reqs = true,
+    override_usage = "tenure elect [OPTIONS] NAME COMMAND [ARGS]...\n       tenure elect NAME [--watch]\n       tenure elect list|get|release ...",
     after_help = format!("Examples:
   tenure elect scheduler --value $(hostname):8080 ./scheduler
   tenure elect scheduler   shows the leader, and who would be next
 
-An election is a lock with a value: `tenure lock --list` lists both, and writes are guarded with
---require-lock \"$TENURE_LOCK:$TENURE_TOKEN\".
+An election is a lock with a value: `tenure elect list` lists both, and writes are guarded with \
+--require-lock \"$TENURE_LOCK:$TENURE_TOKEN\". To use a verb as a name, put the flags first, then `--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 (-E) there is another leader, \
 and the wait is over; 76 (--lost-code) the lock was lost while the command ran; 69 no server; 64 \
@@ -266,7 +312,10 @@ TENURE_DEADLINE_MS and TENURE_ENDPOINTS.
 {}", supervise::PROMISE)
 )]
 pub(crate) struct ElectArgs {
-    name: String,
+    #[command(subcommand)]
+    verb: Option<Verb>,
+    #[arg(required = true)]
+    name: Option<String>,
     /// Value that the leader publishes, such as its address
     #[arg(long, default_value = "", hide_default_value = true, add = ZeroIsAValue)]
     value: String,
@@ -290,7 +339,10 @@ pub(crate) struct ElectArgs {
 }
 
 pub(crate) async fn elect(common: &Common, args: ElectArgs) -> Done {
-    let name = &*args.name;
+    if let Some(verb) = args.verb {
+        return run_verb(&common.client()?, "elect", verb).await;
+    }
+    let name = args.name.as_deref().unwrap_or_default();
     if args.watch {
         return watch_thing(common, "lock", name).await;
     }
@@ -432,7 +484,7 @@ impl Locked<'_> {
             // It was released at this moment.
             (None, _) => error.to_string(),
         };
-        let hint = format!("`{} lock {} --show` shows more; {wait}", again(), quoted(name));
+        let hint = format!("`{} lock get {}` shows more; {wait}", again(), quoted(name));
         Failure::new(self.hold.conflict_exit_code, message).hint(hint)
     }
 
@@ -503,34 +555,44 @@ fn and_others(info: &v1::Lock) -> String {
 
 // ---- Showing and changing locks ----
 
-async fn show_or_change(client: &Client, args: &LockArgs) -> Done {
-    let name = args.name();
-    if args.list {
-        let headings = "LOCK, TOKEN, HELD, WAITING, HOLDER";
-        return list!(client, LockListRequest { prefix: name } => locks, None, headings, row);
+/// `command` is `lock` or `elect`, for hints.
+async fn run_verb(client: &Client, command: &str, verb: Verb) -> Done {
+    match verb {
+        Verb::List(ListArgs { prefix, limit }) => {
+            list!(client, LockListRequest { prefix: prefix } => locks, limit, "LOCK, TOKEN, HELD, WAITING, HOLDER", row)
+        }
+        Verb::Get { name } => show_lock(client, &name).await,
+        // The holder may still be working, so the user must name the grant that they mean.
+        Verb::Release { name, token: None, .. } => {
+            let info = client.lock_info(&name).await?;
+            let Some(((holders, _), first)) = holders(&info).zip(info.holders.first()) else {
+                // A failure, because the user may have meant to run `name` under a lock "release".
+                let free = Failure::new(exit::NOT_FOUND, format!("lock `{name}` is not held"));
+                return Err(free.hint(as_a_name(command, "release")));
+            };
+            let release = format!("{} {command} release {} --token {}", again(), quoted(&name), first.token);
+            Err(Failure::usage(format!("lock `{name}` is {holders}, and was not released"))
+                .hint(format!("it is released when its command ends; `{release}` takes it away by force")))
+        }
+        Verb::Release { name, token: Some(token), reason } => {
+            let request =
+                v1::LockForceReleaseRequest { name: name.clone(), expected_token: token, reason, ..Default::default() };
+            let done = client.change(request).await.map_err(|error| {
+                let hint = format!("`{} lock get {}` shows who holds it, under which token", again(), quoted(&name));
+                let is_other = error.code() == Some(Code::Fenced);
+                Failure::from(error).hint_if(is_other.then_some(hint))
+            })?;
+            show::<v1::LockForceReleaseReply>(&name, || {
+                out!("took lock `{name}` away from {} under token {token}", done.taken);
+            })
+        }
     }
-    if let (Some(token), Some(reason)) = (args.token, &args.reason) {
-        let request = v1::LockForceReleaseRequest {
-            name: name.to_owned(),
-            expected_token: token,
-            reason: reason.clone(),
-            ..Default::default()
-        };
-        let done = client.change(request).await.map_err(|error| {
-            let hint = format!("`{} lock {} --show` shows who holds it, under which token", again(), quoted(name));
-            let is_other = error.code() == Some(Code::Fenced);
-            Failure::from(error).hint_if(is_other.then_some(hint))
-        })?;
-        return show::<v1::LockForceReleaseReply>(name, || {
-            out!("took lock `{name}` away from {} under token {token}", done.taken);
-        });
-    }
-    if let Some(permits) = args.resize {
-        let request = v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
-        let before = client.change(request).await?.before;
-        return show::<v1::LockResizeReply>(name, || out!("lock `{name}` has {permits} permits, {before} before"));
-    }
-    show_lock(client, name).await
+}
+
+async fn resize(client: &Client, name: &str, permits: u32) -> Done {
+    let request = v1::LockResizeRequest { name: name.to_owned(), of: permits, ..Default::default() };
+    let before = client.change(request).await?.before;
+    show::<v1::LockResizeReply>(name, || out!("lock `{name}` has {permits} permits, {before} before"))
 }
 
 async fn show_lock(client: &Client, name: &str) -> Done {

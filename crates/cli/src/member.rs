@@ -14,8 +14,9 @@ use tenure_server::ClusterSecret;
 use tenure_wire::Method;
 use tenure_wire::tenure::v1::{self, Member};
 
-use crate::answers::{LimitArg, keep_answer, list, show};
+use crate::answers::{LimitArg, keep_answer, list, replace_answer, report_limit, show, show_fields};
 use crate::common::{Common, Done, Failure, exit, explained, quoted};
+use crate::connection::again;
 
 /// The server waits a few seconds for a change to complete. This is slightly longer.
 const SERVER_WAIT: Duration = Duration::from_secs(6);
@@ -23,8 +24,12 @@ const SERVER_WAIT: Duration = Duration::from_secs(6);
 #[derive(Debug, Subcommand)]
 pub(crate) enum MemberCommand {
     /// List the members, as one of them sees the others
-    #[command(visible_alias = "ls")]
     List(LimitArg),
+    /// Show a member
+    Get {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+    },
     /// Add a member, and print the command that starts it
     ///
     /// The new member is a learner until it has caught up. Then it becomes a voter automatically.
@@ -34,12 +39,25 @@ pub(crate) enum MemberCommand {
         /// Address where the other members connect to it
         #[arg(long, value_name = "HOST:PORT")]
         peer: String,
-        /// Keep it a learner until `tenure call members:promote`
+        /// Keep it a learner until `tenure member promote`
         #[arg(long)]
         learner: bool,
     },
+    /// Make a learner a voter as soon as it has caught up
+    Promote {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+    },
+    /// Change the address where the other members connect to a member
+    Update {
+        #[arg(value_name = "ID|NAME")]
+        member: String,
+        /// The new address
+        #[arg(long, value_name = "HOST:PORT")]
+        peer: String,
+    },
     /// Remove a member permanently; its process stops automatically
-    #[command(visible_aliases = ["rm", "del", "delete"])]
+    #[command(visible_alias = "delete")]
     Remove {
         #[arg(value_name = "ID|NAME")]
         member: String,
@@ -83,7 +101,9 @@ pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
         MemberCommand::List(LimitArg { limit }) => {
             let mut now = call(common, v1::MemberListRequest {}).await?;
             now.members.sort_by(|a, b| a.name.cmp(&b.name));
+            let count = now.members.len();
             now.members.truncate(limit.unwrap_or(usize::MAX));
+            replace_answer(&now);
             let headings = "NAME, ID, ROLE, CONNECTED, TLS, LAG, PEER, CLIENTS, VERSION";
             let shown = list::<v1::MemberListReply, _>(&now.members, headings, |it| {
                 let yes = |yes: bool| if yes { "yes" } else { "no" };
@@ -91,10 +111,28 @@ pub(crate) async fn run(common: &Common, command: MemberCommand) -> Done {
                 let (id, clients) = (format!("{:016x}", it.id), it.client_urls.join(","));
                 row![it.name, id, role(it), yes(it.connected), yes(it.encrypted), lag, it.peer, clients, it.version]
             })?;
+            report_limit(now.members.len(), now.members.len() < count);
             if !now.has_majority {
                 err!("NO MAJORITY: this member knows no leader with a majority");
             }
             Ok(shown)
+        }
+        MemberCommand::Get { member } => {
+            let member = find(common, &member).await?;
+            // The API has no call for one member, but this reply has the right form.
+            replace_answer(&v1::MemberUpdateReply { member: Some(member.clone()) });
+            show_fields::<v1::MemberUpdateReply>(member.name)
+        }
+        MemberCommand::Promote { member } => {
+            let Member { id, name, .. } = find(common, &member).await?;
+            let answer = call(common, v1::MemberPromoteRequest { id, wait: None }).await?;
+            let now = if answer.done { "is a voter" } else { "becomes a voter when it has caught up" };
+            show::<v1::MemberPromoteReply>(&name, || out!("member `{name}` {now}"))
+        }
+        MemberCommand::Update { member, peer } => {
+            let Member { id, name, .. } = find(common, &member).await?;
+            call(common, v1::MemberUpdateRequest { id, peer: peer.clone() }).await?;
+            show::<v1::MemberUpdateReply>(&name, || out!("member `{name}` has the address {peer}"))
         }
         MemberCommand::Add { name, peer, learner } => {
             let answer = call(common, v1::MemberAddRequest { name, peer, learner }).await?;
@@ -257,8 +295,7 @@ fn print_added(common: &Common, answer: &v1::MemberAddReply, replaced: Option<&M
     let then = match replaced {
         Some(gone) => format!("it replaces `{}` when it has caught up", gone.name),
         None if member.wanted() == v1::MemberRole::Learner => {
-            let promote = crate::call::command("members:promote", &serde_json::json!({ "id": member.id.to_string() }));
-            format!("it stays a learner until `{promote}`")
+            format!("it stays a learner until `{} member promote {}`", again(), quoted(&member.name))
         }
         None => "it becomes a voter when it has caught up".to_owned(),
     };

@@ -4,8 +4,8 @@ use clap::{Args, Subcommand};
 use tenure_client::units::bytes;
 use tenure_wire::tenure::v1::{self, NamespaceQuota};
 
-use crate::answers::{ListArgs, show};
-use crate::common::{Common, Done, quoted};
+use crate::answers::{ListArgs, print_table, show};
+use crate::common::{Common, Done, deleted, optional, quoted};
 use crate::connection::AsMember;
 use crate::status::size;
 use crate::zero::ZeroIsAValue;
@@ -25,37 +25,62 @@ pub(crate) struct NamespaceArgs {
 #[derive(Debug, Subcommand)]
 enum NamespaceCommand {
     /// Create a namespace
+    #[command(alias = "add")]
     Create {
         /// Letters, digits, `-`, `_` and `.`
         name: String,
-        /// Limit for the memory of everything in it; 0 is no limit, here and below
-        #[arg(long, value_name = "SIZE", value_parser = bytes, add = ZeroIsAValue)]
-        max_memory: Option<u64>,
-        /// Limit for live sessions
-        #[arg(long, value_name = "N", add = ZeroIsAValue)]
-        max_sessions: Option<u64>,
-        /// Limit for unfinished jobs
-        #[arg(long, value_name = "N", add = ZeroIsAValue)]
-        max_jobs: Option<u64>,
-        /// Limit for requests per second, at each member
-        #[arg(long, value_name = "N", add = ZeroIsAValue)]
-        max_requests: Option<u64>,
+        #[command(flatten)]
+        limits: Limits,
     },
     /// List the namespaces in which you have a permission
-    #[command(visible_alias = "ls")]
     List(ListArgs),
+    /// Show the usage and the limits of a namespace
+    Get { name: String },
+    /// Change limits of a namespace; the others stay the same
+    Configure {
+        name: String,
+        #[command(flatten)]
+        limits: Limits,
+    },
+    /// Delete an empty namespace
+    Delete { name: String },
 }
+
+#[derive(Debug, Args)]
+struct Limits {
+    /// Limit for the memory of everything in it; 0 is no limit, here and below
+    #[arg(long, value_name = "SIZE", value_parser = bytes, add = ZeroIsAValue)]
+    max_memory: Option<u64>,
+    /// Limit for live sessions
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    max_sessions: Option<u64>,
+    /// Limit for unfinished jobs
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    max_jobs: Option<u64>,
+    /// Limit for requests per second, at each member
+    #[arg(long, value_name = "N", add = ZeroIsAValue)]
+    max_requests: Option<u64>,
+}
+
+impl Limits {
+    fn or(&self, other: NamespaceQuota) -> NamespaceQuota {
+        NamespaceQuota {
+            bytes: self.max_memory.unwrap_or(other.bytes),
+            sessions: self.max_sessions.unwrap_or(other.sessions),
+            jobs: self.max_jobs.unwrap_or(other.jobs),
+            requests_per_second: self.max_requests.unwrap_or(other.requests_per_second),
+        }
+    }
+}
+
+const HEADINGS: &str = "NAME, MEMORY, SESSIONS, JOBS, REQUESTS PER SECOND";
 
 pub(crate) async fn run(common: &Common, args: NamespaceArgs) -> Done {
     let client = args.as_member.apply(common)?.client()?;
+    let get = |name: &String| client.read(v1::NamespaceGetRequest { name: name.clone(), ..Default::default() });
     match args.command {
-        NamespaceCommand::Create { name, max_memory, max_sessions, max_jobs, max_requests } => {
-            let quota = NamespaceQuota {
-                bytes: max_memory.unwrap_or(0),
-                sessions: max_sessions.unwrap_or(0),
-                jobs: max_jobs.unwrap_or(0),
-                requests_per_second: max_requests.unwrap_or(0),
-            };
+        NamespaceCommand::Create { name, limits } => {
+            let quota = limits.or(NamespaceQuota::default());
             let request = v1::NamespaceCreateRequest { name: name.clone(), quota: Some(quota), request: None };
             client.change(request).await?;
             show::<v1::NamespaceCreateReply>(&name, || {
@@ -63,20 +88,32 @@ pub(crate) async fn run(common: &Common, args: NamespaceArgs) -> Done {
             })
         }
         NamespaceCommand::List(ListArgs { prefix, limit }) => {
-            let headings = "NAME, MEMORY, SESSIONS, JOBS, REQUESTS PER SECOND";
-            list!(client, NamespaceListRequest { prefix: prefix } => namespaces, limit, headings, |it| {
-                let [memory, sessions, jobs, requests] = used(it);
-                row![it.name, memory, sessions, jobs, requests]
-            })
+            list!(client, NamespaceListRequest { prefix: prefix } => namespaces, limit, HEADINGS, row)
+        }
+        NamespaceCommand::Get { name } => {
+            let found = get(&name).await?.found;
+            show::<v1::NamespaceGetReply>(name, || print_table(HEADINGS, found.iter().map(row)))
+        }
+        NamespaceCommand::Configure { name, limits } => {
+            let quota = Some(limits.or(get(&name).await?.found.and_then(|it| it.quota).unwrap_or_default()));
+            let reply =
+                client.change(v1::NamespaceConfigureRequest { name: name.clone(), quota, request: None }).await?;
+            show::<v1::NamespaceConfigureReply>(name, || print_table(HEADINGS, reply.found.iter().map(row)))
+        }
+        NamespaceCommand::Delete { name } => {
+            let reply =
+                optional(client.change(v1::NamespaceDeleteRequest { name: name.clone(), request: None }).await)?;
+            show::<v1::NamespaceDeleteReply>(name, || deleted(reply.is_some()))
         }
     }
 }
 
 /// The usage and the limits, for people.
-fn used(it: &v1::Namespace) -> [String; 4] {
+fn row(it: &v1::Namespace) -> Vec<String> {
     let quota = it.quota.unwrap_or_default();
     let of = |used: String, most: String, is_limited: bool| if is_limited { format!("{used} of {most}") } else { used };
-    [
+    vec![
+        it.name.clone(),
         of(size(it.bytes), size(quota.bytes), quota.bytes > 0),
         of(it.sessions.to_string(), quota.sessions.to_string(), quota.sessions > 0),
         of(it.jobs.to_string(), quota.jobs.to_string(), quota.jobs > 0),

@@ -14,6 +14,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use clap::builder::PossibleValuesParser;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use jiff::tz::TimeZone;
@@ -24,10 +25,12 @@ use tenure_wire::tenure::v1::schedule_expect::Fact;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-use crate::answers::{ListArgs, shortened, show, show_fields, span, span_ms};
+use crate::answers::{ListArgs, print_facts, replace_answer, shortened, show, show_fields, span, span_ms};
 use crate::common::{
-    Build as _, Common, Done, Failure, duration, duration_ms, either, exit, locked, myself, pair, payload,
+    Build as _, Common, Done, Failure, deleted, duration, duration_ms, either, exit, locked, myself, optional, pair,
+    payload,
 };
+use crate::job;
 use crate::supervise::{self, Signals, Standing};
 use crate::zero::ZeroIsAValue;
 
@@ -45,7 +48,14 @@ pub(crate) const EXAMPLES: &str = "Examples:
   tenure queue work mails --concurrency 4 ./send-mail.sh
   tenure queue list
   tenure queue jobs mails --state dead   what failed for good, and why
-  tenure queue redrive mails             try it again";
+  tenure queue redrive mails             try it again
+  tenure queue delete mails              with all its jobs";
+
+pub(crate) const SCHEDULE_EXAMPLES: &str = "Examples:
+  tenure schedule put nightly '0 3 * * *' reports
+  tenure schedule run nightly     adds its job now
+  tenure schedule pause nightly
+  tenure schedule delete nightly";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum QueueCommand {
@@ -55,19 +65,12 @@ pub(crate) enum QueueCommand {
     /// Run a command for each job, with its payload on standard input
     Work(WorkArgs),
     /// List queues with their counts
-    #[command(visible_alias = "ls")]
     List(ListArgs),
-    /// List the jobs of a queue without taking them
+    /// Show the settings and the counts of a queue
+    Get { queue: String },
+    /// List jobs in every state, without taking them
     #[command(alias = "peek")]
-    Jobs {
-        queue: String,
-        /// scheduled, backoff, held, ready, leased, done, dead or cancelled
-        #[arg(long, default_value = "ready")]
-        state: String,
-        /// At most this many
-        #[arg(long, value_name = "N")]
-        limit: Option<usize>,
-    },
+    Jobs(job::ListArgs),
     /// Try dead letters again
     Redrive {
         queue: String,
@@ -86,8 +89,22 @@ pub(crate) enum QueueCommand {
         #[arg(long, value_name = "N")]
         rate: Option<u64>,
     },
-    /// Change the settings of a queue
+    /// Create a queue, or change its settings
+    #[command(visible_alias = "create")]
     Configure(Box<ConfigureArgs>),
+    /// Deliver no jobs until `resume`
+    Pause { queue: String },
+    /// Deliver jobs again, even if the breaker has paused the queue
+    Resume { queue: String },
+    /// Delete the jobs that wait to be delivered, and keep the queue
+    Purge {
+        queue: String,
+        /// Delete the jobs in this state instead; repeatable
+        #[arg(long, value_parser = PossibleValuesParser::new(job::STATES))]
+        state: Vec<String>,
+    },
+    /// Delete a queue with its settings and all its jobs
+    Delete { queue: String },
 }
 
 #[derive(Debug, Args)]
@@ -252,15 +269,18 @@ pub(crate) async fn run(common: &Common, command: QueueCommand) -> Done {
                 row![it.name, it.ready, later, it.leased, it.dead, it.receivers, span_ms(it.oldest_ready_ms)]
             })
         }
-        QueueCommand::Jobs { queue, state, limit } => {
-            let headings = "JOB, STATE, ATTEMPT, AGE, PAYLOAD, WHY";
-            list!(client, JobListRequest { queue: queue, state: state } => jobs, limit, headings, |it| {
-                let error = it.attempts.last().map_or("", |past| &past.error);
-                let why = if error.is_empty() { &it.reason } else { error };
-                let payload = shortened(either(&it.payload, &it.payload_bytes));
-                row![it.id, it.state, it.attempt, span_ms(it.age_ms), payload, shortened(why.as_bytes())]
-            })
+        QueueCommand::Get { queue } => {
+            read(&client, &queue).await?;
+            show_fields::<v1::QueueGetReply>(queue)
         }
+        QueueCommand::Jobs(args) => job::list(&client, args).await,
+        QueueCommand::Pause { queue } => set_paused(&client, &queue, true).await,
+        QueueCommand::Resume { queue } => set_paused(&client, &queue, false).await,
+        QueueCommand::Purge { queue, state } => {
+            let purged = purge(&client, &queue, state, false).await?;
+            show::<v1::SweepReply>(queue, || out!("purged {}, skipped {}", purged.count, purged.skipped))
+        }
+        QueueCommand::Delete { queue } => delete(&client, &queue).await,
         QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
             let (name, mut skipped) = (queue.clone(), 0);
             let mut request = v1::RedriveRequest { queue, ids, contains, group, to, rate, ..Default::default() };
@@ -280,7 +300,53 @@ pub(crate) async fn run(common: &Common, command: QueueCommand) -> Done {
     }
 }
 
-async fn put(client: &Client, args: PutArgs) -> Done {
+pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenure_client::Error> {
+    let reply = client.read(v1::QueueGetRequest { name: name.to_owned(), ..Default::default() }).await?;
+    Ok(reply.queue.unwrap_or_default())
+}
+
+async fn set_paused(client: &Client, name: &str, paused: bool) -> Done {
+    // Otherwise, a typing error would create a queue, and leave the real one as it is.
+    read(client, name).await?;
+    let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
+    client.change(v1::QueueConfigureRequest { queue: name.to_owned(), settings, ..Default::default() }).await?;
+    show::<v1::QueueConfigureReply>(name, || out!("{}", if paused { "paused" } else { "resumed" }))
+}
+
+/// Purges in as many calls as it takes, and returns their sum.
+async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -> Result<v1::SweepReply, Failure> {
+    let (queue, confirm) = (name.to_owned(), name.to_owned());
+    let request = v1::PurgeRequest { queue, confirm, states, remove, ..Default::default() };
+    let mut count = 0;
+    loop {
+        let part = client.change(request.clone()).await?;
+        count += part.count;
+        // Every call begins with the jobs that the one before has skipped.
+        if part.next.is_empty() || part.count == 0 {
+            let all = v1::SweepReply { count, ..part };
+            replace_answer(&all);
+            return Ok(all);
+        }
+    }
+}
+
+async fn delete(client: &Client, name: &str) -> Done {
+    if optional(read(client, name).await)?.is_none() {
+        return show::<v1::SweepReply>(name, || deleted(false));
+    }
+    let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
+    if purged.skipped > 0 {
+        let why = format!("queue `{name}` stays: some done jobs keep their keys until the end of their --window");
+        return Err(Failure::new(exit::CONFLICT, why).hint("its other jobs were deleted; try again after that time"));
+    }
+    show::<v1::SweepReply>(name, || match purged.count {
+        0 => deleted(true),
+        1 => out!("deleted, with 1 job"),
+        count => out!("deleted, with {count} jobs"),
+    })
+}
+
+pub(crate) async fn put(client: &Client, args: PutArgs) -> Done {
     let on_duplicate = match (args.replace, args.unique) {
         (true, _) => v1::OnDuplicate::ReplacePayload,
         (_, true) => v1::OnDuplicate::Error,
@@ -325,16 +391,26 @@ async fn configure(client: &Client, args: ConfigureArgs) -> Done {
 #[derive(Debug, Subcommand)]
 pub(crate) enum ScheduleCommand {
     /// Create or change a schedule, and print its next ticks
+    #[command(aliases = ["set", "add", "create"])]
     Put(Box<SchedulePutArgs>),
     /// List schedules
-    #[command(visible_alias = "ls")]
     List(ListArgs),
+    /// Show a schedule with its next ticks
+    Get { name: String },
+    /// Add the job of a schedule now, even if it is paused
+    Run { name: String },
+    /// Skip all ticks until `resume`
+    Pause { name: String },
+    /// Continue a paused schedule from now
+    Resume { name: String },
+    /// Delete a schedule; the jobs that it has added stay
+    Delete { name: String },
 }
 
 #[derive(Debug, Args)]
-#[command(
-    after_help = "Example: tenure schedule put nightly '0 3 * * *' reports full --zone Europe/Berlin --no-overlap"
-)]
+#[command(after_help = "Examples:
+  tenure schedule put nightly '0 3 * * *' reports full --zone Europe/Berlin
+  tenure schedule put poll '@every 90s' feeds --no-overlap")]
 pub(crate) struct SchedulePutArgs {
     name: String,
     /// Minute, hour, day of the month, month, day of the week; or @hourly, @daily, @weekly,
@@ -375,10 +451,43 @@ pub(crate) async fn schedule(common: &Common, command: ScheduleCommand) -> Done 
     match command {
         ScheduleCommand::Put(args) => put_schedule(&client, *args).await,
         ScheduleCommand::List(args) => {
-            let headings = "NAME, CALENDAR, QUEUE, STATE, LAST, NEXT";
-            list!(client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit, headings, row)
+            list!(client, ScheduleListRequest { prefix: args.prefix } => schedules, args.limit, SCHEDULE_HEADINGS, row)
+        }
+        ScheduleCommand::Get { name } => {
+            let reply = client.read(v1::ScheduleGetRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::ScheduleGetReply>(name, || print_schedule(&reply.schedule.unwrap_or_default()))
+        }
+        ScheduleCommand::Run { name } => {
+            let job =
+                client.change(v1::ScheduleRunRequest { name, ..Default::default() }).await?.job.unwrap_or_default();
+            show::<v1::ScheduleRunReply>(&job.id, || {
+                out!("{}{}", job.id, if job.duplicate { " duplicate" } else { "" })
+            })
+        }
+        ScheduleCommand::Pause { name } => {
+            client.change(v1::SchedulePauseRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::SchedulePauseReply>(name, || out!("paused"))
+        }
+        ScheduleCommand::Resume { name } => {
+            client.change(v1::ScheduleResumeRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::ScheduleResumeReply>(name, || out!("resumed"))
+        }
+        ScheduleCommand::Delete { name } => {
+            let reply = client.change(v1::ScheduleDeleteRequest { name: name.clone(), ..Default::default() }).await?;
+            show::<v1::ScheduleDeleteReply>(name, || deleted(reply.deleted))
         }
     }
+}
+
+const SCHEDULE_HEADINGS: &str = "NAME, CALENDAR, QUEUE, STATE, LAST, NEXT";
+
+fn print_schedule(it: &v1::Schedule) {
+    let mut facts: Vec<_> = SCHEDULE_HEADINGS.split(", ").map(str::to_lowercase).zip(row(it)).collect();
+    facts.extend(it.next_unix_ms.iter().skip(1).map(|at| ("then".to_owned(), shown_in(*at, &it.time_zone))));
+    let payload = it.job.as_ref().map(|job| shortened(either(&job.payload, &job.payload_bytes))).unwrap_or_default();
+    let more = [("zone", &it.time_zone), ("payload", &payload), ("last job", &it.job_id), ("error", &it.last_error)];
+    facts.extend(more.map(|(name, value)| (name.to_owned(), value.clone())));
+    print_facts(&facts);
 }
 
 async fn put_schedule(client: &Client, args: SchedulePutArgs) -> Done {

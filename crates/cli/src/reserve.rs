@@ -12,16 +12,15 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use serde_json::json;
 use tenure_client::{Client, Code, Error, Reservation};
 use tenure_wire::tenure::v1;
 use tokio::time::timeout;
 
-use crate::answers::{ListArgs, print_table, show};
-use crate::call;
-use crate::common::{Build as _, Common, Done, Failure, duration, exit, locked, myself, quoted};
+use crate::answers::show;
+use crate::common::{Build as _, Common, Done, Failure, duration, duration_ms, exit, locked, myself, quoted};
 use crate::connection::again;
 use crate::lock::GOODBYE;
+use crate::pool::{self, PoolCommand};
 use crate::signals::end_requested;
 use crate::supervise::{self, Signals, Standing};
 use crate::waiting::{Reason, visibly};
@@ -33,11 +32,14 @@ const EXTEND_EVERY: Duration = Duration::from_secs(10);
 #[derive(Debug, Args)]
 #[command(
     args_conflicts_with_subcommands = true,
-    override_usage = "tenure reserve [OPTIONS] POOL QUANTITY [COMMAND [ARGS]...]\n       tenure reserve list|create ...",
+    override_usage = "tenure reserve [OPTIONS] POOL QUANTITY [COMMAND [ARGS]...]\n       tenure reserve VERB ...",
     after_help = format!("Examples:
   tenure reserve create concert 100              creates a pool of 100 seats
   tenure reserve concert 2 --wait 10s ./pay.sh   sells two if it succeeds
   tenure reserve concert 2 --ttl 10m             holds two for ten minutes
+  tenure reserve get concert                     shows the holds
+
+To use a verb as the name of a pool, put the flags first, then `--`.
 
 Exit code: the command's own, or 128 + the signal that ended it; 1 there are not enough units; \
 76 the hold was lost while the command ran; 69 no server; 64 invalid arguments; 126, 127 the \
@@ -78,31 +80,50 @@ pub(crate) struct ReserveArgs {
 
 #[derive(Debug, Subcommand)]
 enum ReserveCommand {
-    /// List pools
-    #[command(visible_aliases = ["ls", "pools"])]
-    List(ListArgs),
-    /// Create a pool
-    Create {
-        pool: String,
-        /// Number of units of the pool
-        #[arg(add = ZeroIsAValue)]
-        units: u64,
+    /// Make a hold permanent
+    Confirm(HoldId),
+    /// End a hold, and return its units
+    Cancel(HoldId),
+    /// Make a hold last longer
+    Extend {
+        #[command(flatten)]
+        hold: HoldId,
+        /// How long it lasts from now on
+        #[arg(long, default_value = "60s", value_name = "DURATION", value_parser = duration_ms)]
+        ttl: u64,
     },
+    #[command(flatten)]
+    Pool(PoolCommand),
+}
+
+#[derive(Debug, Args)]
+struct HoldId {
+    pool: String,
+    /// Number of the hold, as `tenure reserve get POOL` shows it
+    #[arg(value_name = "HOLD")]
+    id: u64,
+    /// Token of the hold
+    #[arg(long, value_name = "N")]
+    token: u64,
 }
 
 pub(crate) async fn run(common: &Common, args: ReserveArgs) -> Done {
     let client = common.client()?;
-    match args.command {
-        None => take_hold(common, &client, &args).await,
-        Some(ReserveCommand::List(ListArgs { prefix, limit })) => {
-            list!(client, PoolListRequest { prefix: prefix } => pools, limit, HEADINGS, row)
+    let hold = match args.command {
+        None => return take_hold(common, &client, &args).await,
+        Some(ReserveCommand::Pool(command)) => return pool::run(common, command).await,
+        Some(ReserveCommand::Confirm(HoldId { pool, id, token })) => {
+            client.change(v1::ReservationConfirmRequest { pool, id, token, ..Default::default() }).await?
         }
-        Some(ReserveCommand::Create { pool, units }) => {
-            let request = v1::PoolCreateRequest { name: pool, capacity: units, ..Default::default() };
-            let pool = client.change(request).await?.pool.unwrap_or_default();
-            show::<v1::PoolReply>(&pool.name, || print_table(HEADINGS, [row(&pool)]))
+        Some(ReserveCommand::Cancel(HoldId { pool, id, token })) => {
+            client.change(v1::ReservationCancelRequest { pool, id, token, ..Default::default() }).await?
         }
-    }
+        Some(ReserveCommand::Extend { hold: HoldId { pool, id, token }, ttl }) => {
+            let hold_ms = Some(ttl);
+            client.change(v1::ReservationExtendRequest { pool, id, token, hold_ms, ..Default::default() }).await?
+        }
+    };
+    show::<v1::ReservationReply>(hold.id, || out!("hold {} is {}", hold.id, pool::state(hold.state())))
 }
 
 // ---- A hold, and a command under it ----
@@ -160,10 +181,10 @@ async fn reason(client: &Client, pool: &str) -> Option<Reason> {
 }
 
 fn refused(pool: &str, error: Error) -> Failure {
-    let holds = call::command("pools:get", &json!({ "name": pool }));
+    let holds = pool::how_to_see_holds(pool);
     let hint = match error.code() {
-        Some(Code::Held) => format!("--wait 30s waits for it; `{holds}` shows the holds"),
-        Some(Code::TimeoutWaiting) => format!("--wait sets how long to wait; `{holds}` shows the holds"),
+        Some(Code::Held) => format!("--wait 30s waits for it; {holds}"),
+        Some(Code::TimeoutWaiting) => format!("--wait sets how long to wait; {holds}"),
         Some(Code::NotFound) => format!("`{} reserve create {} 100` creates one with 100 units", again(), quoted(pool)),
         _ => return error.into(),
     };
@@ -172,7 +193,8 @@ fn refused(pool: &str, error: Error) -> Failure {
 
 /// The command that confirms a hold.
 fn confirmation(pool: &str, id: u64, token: u64) -> String {
-    call::command("reservations:confirm", &json!({ "pool": pool, "id": id, "token": token }))
+    let end = if pool.starts_with('-') { " --" } else { "" };
+    format!("{} reserve confirm --token {token}{end} {} {id}", again(), quoted(pool))
 }
 
 /// Runs the command. Afterwards, confirms or cancels the hold, depending on the exit code.
@@ -247,12 +269,4 @@ async fn extend(hold: &mut Reservation, length: Duration, standing: &Mutex<Stand
             Err(_) => {}
         }
     }
-}
-
-// ---- What is printed ----
-
-const HEADINGS: &str = "POOL, CAPACITY, AVAILABLE, HELD, CONFIRMED, WAITING";
-
-fn row(pool: &v1::Pool) -> Vec<String> {
-    row![pool.name, pool.capacity, pool.available, pool.held, pool.confirmed, pool.waiter_count]
 }

@@ -10,13 +10,15 @@ use clap::builder::TypedValueParser;
 use clap::{Args, Subcommand};
 use rustix::process::Signal;
 use tenure_client::{
-    Code, Error, Finding, Following, Health, Registered, Registering, Registry, ServiceCheck, ServiceInstances,
+    Client, Code, Error, Finding, Following, Health, Registered, Registering, Registry, ServiceCheck, ServiceInstances,
 };
 use tenure_wire::tenure::v1;
 use tokio::time::{sleep, timeout};
 
-use crate::answers::{LimitArg, Output, answer, change, list_names, output, print_table};
-use crate::common::{Build as _, Common, Done, Failure, duration, exit, exit_of, hostname, one_of, pair, quoted};
+use crate::answers::{LimitArg, Output, answer, change, list_names, output, print_table, show};
+use crate::common::{
+    Build as _, Common, Done, Failure, deleted, duration, exit, exit_of, hostname, one_of, pair, quoted,
+};
 use crate::connection::again;
 use crate::lock::GOODBYE;
 use crate::supervise::{self, Signals};
@@ -34,13 +36,32 @@ pub(crate) const EXAMPLES: &str = "Examples:
 #[derive(Debug, Subcommand)]
 pub(crate) enum ServiceCommand {
     /// List services
-    #[command(visible_alias = "ls")]
     List(LimitArg),
     /// Show the instances of a service that can be called
-    #[command(visible_alias = "find", alias = "show")]
+    #[command(visible_alias = "find")]
     Get(Filter),
     /// Show the instances of a service, now and after every change
     Watch(Filter),
+    /// Give an instance no new callers
+    Drain {
+        service: String,
+        instance: String,
+        /// Give it callers again
+        #[arg(long)]
+        undo: bool,
+    },
+    /// Keep instances listed if too many of them become critical within a minute
+    Guard {
+        service: String,
+        /// How many are too many; 0 turns the guard off
+        #[arg(value_parser = clap::value_parser!(u32).range(0..=100), add = ZeroIsAValue)]
+        percent: u32,
+    },
+    /// Remove an instance, or a service with all its instances
+    ///
+    /// A client that is still running registers its instance again. Use `drain` for that one.
+    #[command(visible_alias = "deregister")]
+    Delete { service: String, instance: Option<String> },
     /// Register an instance while a command runs
     ///
     /// The registration is removed when the command ends or is asked to stop. Without a check, this
@@ -154,9 +175,35 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
         ServiceCommand::Get(filter) => {
             let found = filter.find(&registry).await.map_err(|error| failure(&filter.service, error))?;
             let names: Vec<&str> = found.instances.iter().map(|it| it.instance.as_str()).collect();
-            list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))
+            let shown = list_names::<v1::ServiceGetReply>(&names, || print_instances(&found))?;
+            if filter.is_default() {
+                let all = Filter { all: true, ..filter }.find(&registry).await?.instances.len();
+                if all > names.len() {
+                    err!(
+                        "note: {} of {all} instances are critical or draining; --all includes them",
+                        all - names.len()
+                    );
+                }
+            }
+            Ok(shown)
         }
-        ServiceCommand::Watch(filter) => watch(&common.patient_client()?.registry(), &filter).await,
+        ServiceCommand::Watch(filter) => {
+            if filter.is_default() && output() == Output::Table {
+                err!("note: critical and draining instances are left out; --all includes them");
+            }
+            watch(&common.patient_client()?.registry(), &filter).await
+        }
+        ServiceCommand::Drain { service, instance, undo } => {
+            let request = v1::ServiceDrainRequest { service, instance: instance.clone(), undo, ..Default::default() };
+            client.change(request).await?;
+            let state = if undo { "no longer draining" } else { "draining" };
+            show::<v1::ServiceDrainReply>(&instance, || out!("instance `{instance}` is {state}"))
+        }
+        ServiceCommand::Guard { service, percent } => {
+            client.change(v1::ServiceGuardRequest { service: service.clone(), percent, ..Default::default() }).await?;
+            show::<v1::ServiceGuardReply>(service, || out!("the guard is {}", if percent == 0 { "off" } else { "on" }))
+        }
+        ServiceCommand::Delete { service, instance } => delete(&client, &service, instance).await,
         ServiceCommand::Run { service, instance, address, spec, command } => {
             let instance = instance.unwrap_or_else(|| format!("{}:{}", hostname(), spec.port));
             let check = spec.check();
@@ -199,6 +246,28 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
     }
 }
 
+async fn delete(client: &Client, service: &str, instance: Option<String>) -> Done {
+    let mut existed = false;
+    let instances = match instance {
+        Some(instance) => vec![instance],
+        None => {
+            let request = v1::ServiceGetRequest { service: service.to_owned(), all: true, ..Default::default() };
+            let found = client.read(request).await?;
+            // A service with a guard stays listed even without instances.
+            if found.guard_percent > 0 {
+                client.change(v1::ServiceGuardRequest { service: service.to_owned(), ..Default::default() }).await?;
+                existed = true;
+            }
+            found.instances.into_iter().map(|it| it.instance).collect()
+        }
+    };
+    for instance in instances {
+        let request = v1::ServiceDeregisterRequest { service: service.to_owned(), instance, ..Default::default() };
+        existed |= client.change(request).await?.deregistered;
+    }
+    show::<v1::ServiceDeregisterReply>(service, || deleted(existed))
+}
+
 /// Adds a hint about services to a refusal.
 fn failure(service: &str, error: Error) -> Failure {
     let hint = match error.code() {
@@ -212,6 +281,11 @@ fn failure(service: &str, error: Error) -> Failure {
 }
 
 impl Filter {
+    /// Whether the user has not chosen a health, and so gets only the instances that can be called.
+    fn is_default(&self) -> bool {
+        !self.all && self.health.is_empty()
+    }
+
     async fn find(&self, registry: &Registry) -> Result<ServiceInstances, Error> {
         let finding = registry.find(&self.service).with(&self.tags, |it, tag| it.tag(tag));
         let finding = finding.with(&self.health, |it, health| it.health(*health));

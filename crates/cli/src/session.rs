@@ -1,22 +1,28 @@
-//! `tenure session`: lists and ends the sessions of clients.
+//! `tenure session`: lists, shows and ends the sessions of clients.
 
 use clap::Subcommand;
 use tenure_wire::tenure::v1;
 
-use crate::answers::{LimitArg, show, span_ms};
-use crate::common::{Common, Done};
+use crate::answers::{LimitArg, print_more, print_table, show, span_ms};
+use crate::common::{Common, Done, either, readable};
 
 pub(crate) const EXAMPLES: &str = "Examples:
   tenure session list                         live clients and their hosts
+  tenure session get 4931692404377748858      its locks, keys and so on
   tenure session delete 4931692404377748858   releases its locks";
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum SessionCommand {
     /// List live sessions
-    #[command(visible_alias = "ls")]
     List(LimitArg),
+    /// Show a session, and what it owns
+    Get {
+        /// The session
+        #[arg(value_parser = session_id)]
+        id: u64,
+    },
     /// End a session now; its locks go to the next waiters
-    #[command(visible_aliases = ["end", "del", "rm"])]
+    #[command(visible_alias = "end")]
     Delete {
         /// The session
         #[arg(value_parser = session_id)]
@@ -32,6 +38,21 @@ pub(crate) async fn run(common: &Common, command: SessionCommand) -> Done {
     match command {
         SessionCommand::List(LimitArg { limit }) => {
             list!(client, SessionListRequest {} => sessions, limit, HEADINGS, row)
+        }
+        SessionCommand::Get { id } => {
+            let request = v1::SessionGetRequest { id, owned: true, ..Default::default() };
+            let session = client.read(request).await?.session.unwrap_or_default();
+            show::<v1::SessionGetReply>(id, || {
+                print_table(HEADINGS, [row(&session)]);
+                let owned = session.owned.iter().map(|it| {
+                    let kind = it.kind().as_str_name().to_lowercase().replace('_', " ");
+                    row![kind, readable(either(&it.name, &it.name_bytes), &[]), it.token]
+                });
+                print_more("KIND, NAME, TOKEN", owned);
+                if (session.owned.len() as u64) < session.owned_count {
+                    err!("note: {} of the {} objects that it owns are shown", session.owned.len(), session.owned_count);
+                }
+            })
         }
         SessionCommand::Delete { id, token } => {
             client.change(v1::SessionEndRequest { id, token, ..Default::default() }).await?;

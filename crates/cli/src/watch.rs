@@ -21,8 +21,9 @@ use crate::kv::range_end;
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Examples: tenure watch config/ --prefix
-          tenure watch --kind lock --prefix jobs/ -o jsonl")]
+#[command(after_help = "Examples:
+  tenure watch config/ --prefix
+  tenure watch --kind lock --prefix jobs/ -o jsonl")]
 pub(crate) struct WatchArgs {
     /// The key; with --kind, a name [default: all of the kind]
     #[arg(required_unless_present = "kind")]

@@ -35,7 +35,7 @@ const REFUSED: [(&str, &[&str], &str); 10] = [
         "DigestAuthenticationProvider.superDigest SASLAuthenticationProvider.superPassword \
          X509AuthenticationProvider.superUser superUser",
         &[],
-        "the super user is not supported; `tenure call nodes:delete` can override an ACL",
+        "the super user is not supported; `tenure znode delete --ignore-acl` can override an ACL",
     ),
     ("DigestAuthenticationProvider.enabled", &["true"], "digest logins cannot be turned off"),
     ("DigestAuthenticationProvider.digestAlg", &["SHA1", "SHA-1"], "digests always use SHA1"),

@@ -314,8 +314,8 @@ fn one_grows_to_three_and_shrinks_again() {
 
     // A learner stays a learner until it is promoted. Every member accepts the change.
     let output = ok(others[1].address(), &["member", "add", "n3", "--peer", &free_address(), "--learner"]);
-    let (_, promotion) = output.split_once("`tenure call members:promote '").unwrap_or_else(|| panic!("{output}"));
-    let promote = ["call", "members:promote", promotion.split('\'').next().unwrap()];
+    assert!(output.contains("`tenure member promote n3`"), "{output}");
+    let promote = ["member", "promote", "n3"];
     let mut learner = Member::of_line(&output);
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter, n3 learner");
     wait_for("the learner to register", || {

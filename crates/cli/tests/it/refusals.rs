@@ -200,7 +200,7 @@ fn wrong_use_is_explained() {
     check(&["lokc", "a"], &["lock"]);
     check(&["gte", "a"], &["'get'"]);
     check(&["get", "k", "--prefx"], &["--prefix"]);
-    check(&["lock", "a"], &["no command", "--show"]);
+    check(&["lock", "a"], &["no command", "`tenure lock get a`"]);
     check(&["lock", "a", "--wait", "soon", "true"], &["500ms", "7d"]);
     check(&["queue"], &["Usage: tenure queue"]);
     check(&["get", "k", "-o", "xml"], &["xml", "json"]);

@@ -188,6 +188,13 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
         assert!(line.contains(status) && line.contains("POST /charge"), "{list}");
     }
     assert!(!list.contains("fine"), "{list}");
+    assert!(tenure(at, &["gate", "list"]).err.contains("--all"), "it says what it left out");
+    for args in [&["gate", "list", "--all"][..], &["gate", "get", "fine"]] {
+        let shown = ok(at, args);
+        assert!(shown.lines().any(|line| ["fine", "completed", "201"].iter().all(|it| line.contains(it))), "{shown}");
+    }
+    assert_eq!(ok(at, &["gate", "delete", "fine"]), "deleted\n");
+    assert_eq!(tenure(at, &["gate", "get", "fine"]).code, 19);
 
     ok(at, &["gate", "settle", "release", "one"]);
     let undecided = json(at, &["once", "list", "--all-scopes", "--state", "needs-reconcile"])["records"].clone();

@@ -1,0 +1,252 @@
+//! Verbs: the same aliases for every kind of object, and hints for wrong guesses.
+//!
+//! People guess commands, and copy what a hint says. So a hint stays with the kind of object that
+//! the line names: `tenure schedule drop x` must never lead to `tenure del x`, which deletes a key.
+//!
+//! Some commands take a name where others take a verb, as in `tenure lock NAME COMMAND`. There, a
+//! word that people use as a verb is a name only after `--`.
+
+use std::ffi::OsString;
+
+use clap::error::{ContextKind, ContextValue, ErrorKind};
+use clap::{ArgMatches, Command};
+
+use crate::common::{Failure, quoted};
+
+const ALIASES: [(&str, &[&str]); 3] = [("list", &["ls"]), ("get", &["show"]), ("delete", &["del", "rm", "remove"])];
+
+/// The commands that take a name instead of a verb, and their arguments in that form.
+const TAKE_A_NAME: [(&str, &str); 5] = [
+    ("lock", "NAME COMMAND"),
+    ("elect", "NAME COMMAND"),
+    ("once", "KEY COMMAND"),
+    ("reserve", "POOL QUANTITY"),
+    ("gate", "URL"),
+];
+
+/// Verbs that people guess, and our verbs with the same meaning. The first that exists is meant.
+const SYNONYMS: [(&str, &str); 7] = [
+    ("status state info inspect describe view read cat check history stats holders waiters who", "get"),
+    ("all keys", "list"),
+    ("drop destroy erase forget", "delete"),
+    ("unlock free break steal resign force-release release", "release cancel"),
+    ("create add new make", "create set put add"),
+    ("suspend disable", "pause"),
+    ("unpause enable continue", "resume"),
+];
+
+/// More words that are not taken for a name. None of our verbs means the same everywhere.
+const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commit complete confirm done end exec \
+    expire extend fail finish help hold kill mark mark-done observe pause proclaim purge put reconcile refresh renew \
+    reset resize resume retry revoke run set settle start stop take try wait watch";
+
+/// Guesses that need an explanation: the command (empty for `tenure` itself), the words, the hint.
+const HINTS: [(&str, &str, &str); 27] = [
+    ("", "backup dump", "`tenure snapshot save FILE` saves a backup"),
+    ("", "recover", "`tenure restore` creates a data folder from a backup"),
+    ("", "unlock release", "a lock is released when its command ends; `tenure lock release NAME` takes it away"),
+    ("", "ls keys key scan", "`tenure kv list` lists keys"),
+    ("", "version", "`tenure --version` prints the version"),
+    ("", "idem idempotency claim", "`tenure once KEY COMMAND` runs a command once per key"),
+    ("", "run exec", "`tenure once KEY COMMAND` runs it once; `tenure lock NAME COMMAND` runs it under a lock"),
+    ("", "set write", "`tenure put KEY VALUE` writes a key"),
+    ("", "read cat show", "`tenure get KEY` prints a value"),
+    ("", "incr increment", "`tenure counter add NAME` adds to a counter"),
+    ("", "start server daemon", "`tenure serve` starts a server"),
+    ("", "health endpoint endpoints", "`tenure status` shows the cluster and its members"),
+    ("", "cluster node nodes", "`tenure member list` lists the members, and `tenure znode list` ZooKeeper's nodes"),
+    ("", "lease leases", "`tenure session list` lists sessions and leases"),
+    ("", "election elections leader", "`tenure elect --help` shows how to run a leader, and how to find it"),
+    ("", "enqueue push publish send", "`tenure queue put QUEUE PAYLOAD` adds a job"),
+    ("", "dequeue pop consume receive work worker", "`tenure queue work QUEUE COMMAND` runs a command for each job"),
+    ("", "auth acl whoami", "`tenure access status` shows who you are, and whether access control is on"),
+    ("", "cron", "`tenure schedule --help` shows how to add jobs at certain times"),
+    ("", "instance instances", "`tenure service get SERVICE --all` lists the instances of a service"),
+    ("", "reservation reservations hold holds", "`tenure reserve get POOL` lists the holds of a pool"),
+    ("queue", "cancel retry job", "`tenure job --help` lists the commands for a single job"),
+    ("queue", "dead failed", "`tenure queue jobs QUEUE --state dead` lists the jobs that failed for good"),
+    ("sequence", "delete del rm remove reset set", "a sequence only moves forward, so it never repeats a number"),
+    ("snapshot", "restore", "`tenure restore` creates a data folder from a backup"),
+    ("snapshot", "list ls delete del rm", "backups are ordinary files; `tenure snapshot status FILE` checks one"),
+    ("user", "login logout", "`tenure login` and `tenure logout` are commands of their own"),
+];
+
+/// Gives `list`, `get` and `delete` of a command their aliases.
+pub(crate) fn with_aliases(command: Command) -> Command {
+    command.mut_subcommands(|verb| {
+        let names: Vec<&str> = verb.get_all_aliases().chain([verb.get_name()]).collect();
+        let aliases = ALIASES.iter().filter(|(name, _)| names.contains(name)).flat_map(|(_, aliases)| *aliases);
+        let missing: Vec<&'static str> = aliases.copied().filter(|alias| !names.contains(alias)).collect();
+        verb.visible_aliases(missing)
+    })
+}
+
+fn contains(words: &str, word: &str) -> bool {
+    words.split(' ').any(|one| one == word)
+}
+
+/// The verb of `command` that `word` is, or means.
+fn meaning<'a>(command: &Command, word: &'a str) -> Option<&'a str> {
+    let synonyms = SYNONYMS.iter().filter(|(words, _)| contains(words, word)).flat_map(|(_, verbs)| verbs.split(' '));
+    std::iter::once(word).chain(synonyms).find(|verb| command.find_subcommand(verb).is_some())
+}
+
+/// The command for a kind of object, such as `queue` for "queue" and "queues".
+fn kind_named<'a>(cli: &'a Command, word: &str) -> Option<&'a Command> {
+    let command = cli.find_subcommand(word).or_else(|| cli.find_subcommand(word.strip_suffix('s')?));
+    command.filter(|command| command.find_subcommand("list").is_some())
+}
+
+/// The arguments of this process, which hints repeat with a correction. All flags stay, because
+/// they may select the cluster and the namespace.
+struct Line(Vec<String>);
+
+impl Line {
+    fn new(all: &[OsString]) -> Self {
+        Self(all.iter().skip(1).map(|word| word.to_string_lossy().into_owned()).collect())
+    }
+
+    /// The line with `command verb` in place of the two words that the user wrote for them.
+    fn corrected(&self, written: [&str; 2], command: &str, verb: &str) -> String {
+        let mut words: Vec<&str> = self.0.iter().map(String::as_str).collect();
+        let first = words.iter().position(|word| *word == written[0]).unwrap_or(0);
+        if let Some(second) = words.iter().skip(first + 1).position(|word| *word == written[1]) {
+            words.remove(first + 1 + second);
+        }
+        words.splice(first..=first, [command, verb]);
+        format!("tenure {}", words.into_iter().map(quoted).collect::<Vec<_>>().join(" "))
+    }
+
+    /// What to do about a `word` that was meant as a verb of `command`.
+    fn hint(&self, written: [&str; 2], command: &Command, word: &str) -> String {
+        let name = command.get_name();
+        if let Some(hint) = explanation(name, word) {
+            return hint.to_owned();
+        }
+        if let Some(verb) = meaning(command, word) {
+            return format!("did you mean `{}`?", self.corrected(written, name, verb));
+        }
+        let verbs: Vec<&str> = command.get_subcommands().map(Command::get_name).filter(|it| *it != "help").collect();
+        let form = TAKE_A_NAME.iter().find(|(other, _)| *other == name);
+        let form = form.map_or_else(String::new, |(_, form)| format!("use `tenure {name} {form}`, or "));
+        format!("{form}the commands of `tenure {name}`: {}", verbs.join(", "))
+    }
+}
+
+fn explanation(command: &str, word: &str) -> Option<&'static str> {
+    HINTS.iter().find(|(of, words, _)| *of == command && contains(words, word)).map(|(.., hint)| *hint)
+}
+
+/// How to use a verb as a name.
+pub(crate) fn as_a_name(command: &str, word: &str) -> String {
+    format!("if `{word}` is a name, put the flags first, then `--`: `tenure {command} -- {word} ...`")
+}
+
+// ---- Lines that can be parsed, but mean something else ----
+
+/// Fails if a verb would be taken for a name or a program, or a kind of object for a key. `cli`
+/// only needs the commands that the line names.
+pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> Result<(), Failure> {
+    let Some((name, matches)) = matches.subcommand().filter(|(_, inner)| inner.subcommand().is_none()) else {
+        return Ok(());
+    };
+    let command = cli.find_subcommand(name).expect("its arguments were just read");
+    let values = command.get_positionals().filter_map(|arg| matches.get_raw(arg.get_id().as_str())).flatten();
+    let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
+    let escaped = all.iter().skip_while(|word| *word != "--").skip(1).count();
+    // The arguments before `--`.
+    let plain = &values[..values.len().saturating_sub(escaped)];
+    let (Some(first), line) = (plain.first(), Line::new(all)) else { return Ok(()) };
+
+    // `tenure delete queue reports` would delete all keys from "queue" to "reports".
+    if ["get", "del", "watch"].contains(&name) && values.len() == 2 {
+        let whole = crate::command_line();
+        let Some(kind) = kind_named(&whole, first) else { return Ok(()) };
+        let is_verb = |word: &&String| cli.find_subcommand(word).is_some_and(|it| it.get_name() == name);
+        let verb = line.0.iter().find(is_verb).map_or(name, String::as_str);
+        let range = format!("for the range of keys, put the flags first, then `--`: `tenure {verb} -- {first} ...`");
+        return Err(Failure::usage(format!("`tenure {verb}` works on keys, but `{first}` is a kind of object"))
+            .hint(format!("{}\nhint: {range}", line.hint([verb, first], kind, verb))));
+    }
+
+    // These flags say what to do, so the argument can only be a name.
+    let is_set = |flag: &&str| matches.try_get_one::<bool>(flag).is_ok_and(|value| value == Some(&true));
+    if TAKE_A_NAME.iter().all(|(other, _)| *other != name) || ["list", "show", "force_release"].iter().any(is_set) {
+        return Ok(());
+    }
+    let is_verb = |word: &str| {
+        let is_synonym = SYNONYMS.iter().any(|(words, _)| contains(words, word));
+        is_synonym || contains(OTHER_VERBS, word) || command.find_subcommand(word).is_some()
+    };
+    if is_verb(first) {
+        let hint = format!("{}\nhint: {}", line.hint([name, first], command, first), as_a_name(name, first));
+        return Err(Failure::usage(format!("`{first}` is a verb, and is not taken for a name")).hint(hint));
+    }
+    match plain.get(1) {
+        Some(word) if is_verb(word) && !is_program(word) => {
+            let failure = Failure::usage(format!("`{word}` is not a program, and a verb comes before the name"));
+            Err(failure.hint(line.hint([name, word], command, word)))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn is_program(name: &str) -> bool {
+    std::env::var_os("PATH").is_none_or(|path| std::env::split_paths(&path).any(|it| it.join(name).is_file()))
+}
+
+// ---- Lines that cannot be parsed ----
+
+/// A hint for an error of clap. Without one, the error itself suggests a command.
+pub(crate) fn suggest(cli: &Command, error: &mut clap::Error, all: &[OsString]) -> Option<String> {
+    let line = Line::new(all);
+    let text = |kind| match error.get(kind) {
+        Some(ContextValue::String(text)) => Some(text.clone()),
+        _ => None,
+    };
+    let wrong = text(ContextKind::InvalidSubcommand).or_else(|| text(ContextKind::InvalidArg))?;
+    let mut command = cli;
+    let mut path = Vec::new();
+    for word in line.0.iter().take_while(|word| **word != wrong) {
+        if let Some(inner) = command.find_subcommand(word) {
+            command = inner;
+            path.push(word.as_str());
+        }
+    }
+    match (error.kind(), &path[..]) {
+        (ErrorKind::UnknownArgument, [name, verb]) if TAKE_A_NAME.iter().any(|(other, _)| other == name) => {
+            let usage = format!("`tenure {name} {verb} --help` lists its arguments");
+            return Some(format!("{usage}\nhint: {}", as_a_name(name, verb)));
+        }
+        (ErrorKind::UnknownArgument, _) if !wrong.starts_with('-') => {
+            return Some(format!("put quotes around a text with spaces: \"... {wrong}\""));
+        }
+        (ErrorKind::InvalidSubcommand, _) => {}
+        _ => return None,
+    }
+
+    let is_root = path.is_empty();
+    let next = line.0.iter().skip_while(|word| **word != wrong).nth(1);
+    if is_root && let Some((next, kind)) = next.and_then(|next| Some((next, kind_named(cli, next)?))) {
+        return Some(line.hint([&wrong, next], kind, &wrong));
+    }
+    if let Some(hint) = explanation(if is_root { "" } else { command.get_name() }, &wrong) {
+        return Some(hint.to_owned());
+    }
+    // clap's own suggestions go too far: it offers `pause` for `unpause`.
+    let is_meant = |name: &&str| strsim::osa_distance(name, &wrong) == 1 || wrong.len() > 2 && name.starts_with(&wrong);
+    let similar: Vec<String> =
+        command.get_subcommands().map(Command::get_name).filter(is_meant).map(Into::into).collect();
+    if !similar.is_empty() && meaning(command, &wrong).is_none() {
+        error.insert(ContextKind::SuggestedSubcommand, ContextValue::Strings(similar));
+        return None;
+    }
+    if let Some(written) = path.last() {
+        return Some(line.hint([written, &wrong], command, &wrong));
+    }
+    let kinds = cli.get_subcommands().filter(|kind| kind.find_subcommand(&wrong).is_some());
+    Some(match &kinds.map(Command::get_name).collect::<Vec<_>>()[..] {
+        [] => "`tenure --help` lists the commands".to_owned(),
+        kinds => format!("name the kind of object first: `tenure KIND {wrong}`, with one of {}", kinds.join(", ")),
+    })
+}

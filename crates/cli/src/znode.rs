@@ -1,0 +1,60 @@
+//! `tenure znode`: lists, reads and deletes the nodes that ZooKeeper clients create.
+
+use clap::Subcommand;
+use tenure_wire::tenure::v1;
+
+use crate::answers::{LimitArg, moment, replace_answer, show};
+use crate::common::{Common, Done, either, optional, print_value};
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum ZnodeCommand {
+    /// List the children of a znode
+    List {
+        #[arg(default_value = "/")]
+        path: String,
+        #[command(flatten)]
+        limit: LimitArg,
+    },
+    /// Print the data of a znode
+    Get { path: String },
+    /// Delete a znode
+    Delete {
+        path: String,
+        /// Also delete all znodes below it
+        #[arg(long, short)]
+        recursive: bool,
+        /// Delete znodes even if an ACL protects them
+        #[arg(long)]
+        ignore_acl: bool,
+    },
+}
+
+pub(crate) async fn run(common: &Common, command: ZnodeCommand) -> Done {
+    let client = common.client()?;
+    match command {
+        ZnodeCommand::List { path, limit } => {
+            list!(client, NodeListRequest { path: path } => nodes, limit.limit, "PATH, CHILDREN, SIZE, CHANGED", |it| {
+                match it.protected {
+                    true => row![it.path, "?", "?", "?"],
+                    false => row![it.path, it.children, it.size.unwrap_or(0), moment(it.changed_ms)],
+                }
+            })
+        }
+        ZnodeCommand::Get { path } => {
+            let node = client.read(v1::NodeGetRequest { path, ..Default::default() }).await?.node.unwrap_or_default();
+            show::<v1::NodeGetReply>(&node.path, || print_value(either(&node.data, &node.data_bytes)))
+        }
+        ZnodeCommand::Delete { path, recursive, ignore_acl } => {
+            let request = v1::NodeDeleteRequest { path: path.clone(), recursive, ignore_acl, ..Default::default() };
+            let mut all = v1::NodeDeleteReply::default();
+            while let Some(part) = optional(client.change(request.clone()).await)? {
+                all = v1::NodeDeleteReply { deleted: all.deleted + part.deleted, ..part };
+                if !all.more {
+                    break;
+                }
+            }
+            replace_answer(&all);
+            show::<v1::NodeDeleteReply>(path, || out!("{} deleted", all.deleted))
+        }
+    }
+}
