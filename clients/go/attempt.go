@@ -75,6 +75,9 @@ func (c *Client) begin(
 		return c.Change(ctx, "idempotency:fail", key.with(nothing), nil)
 	}
 	body := key.with(details).with(Fields{"attempt_ttl_ms": o.ttl.Milliseconds(), "on_death": o.onDeath})
+	if o.retention > 0 {
+		body["retention_ms"] = o.retention.Milliseconds()
+	}
 	for end := time.Now().Add(o.wait); ; {
 		var reply answer
 		began := bootTime()

@@ -114,6 +114,29 @@ func serviceOfHost(host string) string {
 	return host
 }
 
+// isLogin reports whether requests to this path are logins.
+func isLogin(path string) bool { return loginPath.MatchString(path) }
+
+var loginPath = regexp.MustCompile(`(?i)(/(log[-_]?in|logon|wp-login|sign[-_]?in|authenticate)|` +
+	`(oauth2?|openid-connect)/token)(\.[^/]*)?/*$`)
+
+var forgeryHeader = regexp.MustCompile(`(?i)csrf|xsrf|requestverificationtoken`)
+
+// hasForgeryToken reports whether a request comes from a page with a CSRF token.
+func hasForgeryToken(r *http.Request, body []byte) bool {
+	for name := range r.Header {
+		if forgeryHeader.MatchString(name) {
+			return true
+		}
+	}
+	media := r.Header.Get("Content-Type")
+	fields, _ := partsOf(media, body)
+	if strings.HasPrefix(strings.ToLower(media), "application/x-www-form-urlencoded") {
+		fields = fieldsOf(body)
+	}
+	return slices.ContainsFunc(fields, func(one field) bool { return slices.Contains(forgeryTokens, one.name) })
+}
+
 // scopeOf returns the scope of a key. The path must be decoded.
 func scopeOf(service, caller, method, path string) string {
 	scope := word(service) + " " + word(caller) + " " + word(method) + " " + word(path)

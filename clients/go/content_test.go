@@ -11,10 +11,15 @@ import (
 	"testing"
 )
 
-// The clients of all languages and the gate are tested with these examples.
-func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
+// readExamples reads the examples with which all clients and the gate are tested.
+func readExamples(t *testing.T, sections any) {
+	t.Helper()
 	text, err := os.ReadFile("../../tests/conformance/idempotency.json")
 	check(t, err)
+	check(t, json.Unmarshal(text, sections))
+}
+
+func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 	var shared struct {
 		Fingerprints []struct {
 			Why, Digest string
@@ -29,7 +34,7 @@ func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 		Scopes  []struct{ Service, Caller, Method, Path, Scope string }
 		Hosts   []struct{ Host, Service string }
 	}
-	check(t, json.Unmarshal(text, &shared))
+	readExamples(t, &shared)
 	or := func(given, other string) string {
 		if given == "" {
 			return other

@@ -4,32 +4,34 @@ import (
 	"bytes"
 	"cmp"
 	"context"
-	"crypto/sha256"
 	"encoding/json"
 	"errors"
-	"hash"
+	"fmt"
 	"io"
+	"maps"
 	"net/http"
 	"os"
 	"path/filepath"
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 )
 
+// The defaults of the gate.
 const (
-	requestMax = 1 << 20 // bytes of a body that are read
-	storeWait  = 5 * time.Second
+	defaultMaxBody      = 16 << 20
+	defaultWait         = 10 * time.Second
+	defaultRetention    = 24 * time.Hour
+	defaultKeyRetention = 7 * 24 * time.Hour
 )
 
-// Headers that are not stored with a response, because they belong to one connection, time or
-// trace.
-var notStored = []string{"Set-Cookie", "Date", "Content-Length", "Connection", "Keep-Alive",
-	"Proxy-Authenticate", "Proxy-Authorization", "Te", "Trailer", "Transfer-Encoding", "Upgrade",
-	"Traceparent", "Tracestate", "X-Request-Id", "X-Correlation-Id", "Idempotency-Outcome"}
+// storeWait is how long a response waits until it is stored.
+const storeWait = 5 * time.Second
 
-// IdempotentOption is an option of Idempotent: Service, TTL, Wait or OnDeath.
+// IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, Retention,
+// KeyRetention, TTL, Wait or OnDeath.
 type IdempotentOption interface {
 	option
 	forIdempotent()
@@ -45,264 +47,469 @@ func (s Service) apply(o *options) error {
 	return nil
 }
 
-func (Service) forIdempotent() {}
-func (TTL) forIdempotent()     {}
-func (Wait) forIdempotent()    {}
-func (OnDeath) forIdempotent() {}
+// MaxBody is the size of the largest request with a key in bytes, by default 16 MiB. The body is
+// kept in memory while the handler runs.
+type MaxBody int64
+
+func (m MaxBody) apply(o *options) error {
+	if m < 1 {
+		return invalid("MaxBody must be positive, not %d: write tenure.MaxBody(64 << 20)", m)
+	}
+	o.maxBody = int64(m)
+	return nil
+}
+
+// KeyRetention is how long a key is remembered, by default 7 days. If its response is no longer
+// stored, a retry gets 409 and does not run.
+type KeyRetention time.Duration
+
+func (k KeyRetention) apply(o *options) error {
+	o.keyRetention = time.Duration(k)
+	return Retention(k).check()
+}
+
+// IgnoreKey selects requests that always run, with or without a key. It replaces the default, which
+// selects logins.
+type IgnoreKey func(*http.Request) bool
+
+func (i IgnoreKey) apply(o *options) error {
+	o.ignoreKey = i
+	return nil
+}
+
+func (Service) forIdempotent()      {}
+func (MaxBody) forIdempotent()      {}
+func (IgnoreKey) forIdempotent()    {}
+func (Retention) forIdempotent()    {}
+func (KeyRetention) forIdempotent() {}
+func (TTL) forIdempotent()          {}
+func (Wait) forIdempotent()         {}
+func (OnDeath) forIdempotent()      {}
 
 // Idempotent makes a handler run once for each Idempotency-Key, across all processes of a service.
-// If a request is repeated, it gets the same response, byte for byte, for 30 days.
+// If a request is repeated, it gets the same response, byte for byte, for 24 hours.
 //
 //	pay := client.Idempotent(func(r *http.Request) string { return userOf(r) })(http.HandlerFunc(charge))
 //	http.Handle("POST /pay", pay)
+//
+// If middleware outside of it commits a transaction, handles errors or reads the body, also use
+// [WrapServer].
 //
 // caller returns the authenticated user. A key belongs to a service, a caller, a method and a path,
 // so two customers may use the same one. If caller returns "", the response is 401. For callers
 // without credentials return "guest": their keys need 16 random characters.
 //
 //   - POST and PATCH without a key get 400. GET, HEAD, OPTIONS and TRACE are passed on.
-//   - While the first request runs, others get 409 with Retry-After, or wait as long as Wait
-//     allows.
-//   - A different request with the same key gets 422.
+//   - Logins, such as /login or /oauth/token, are passed on too, because a retry needs a new cookie.
+//     This does not apply if the handler was registered for exactly this route.
+//   - While the first request runs, others wait for its response for 10 s, or as long as Wait
+//     allows. Then they get 409 with Retry-After.
+//   - A different request with the same key gets 422, unless the stored response is a 4xx.
 //   - The handler runs to its end even if the client disconnects: its context does not end with the
-//     connection.
-//   - After a response of 500 or more, a panic or the death of the process, the work may have been
-//     done. A retry gets 409 until a person decides (`tenure once reconcile`). With Retry, the
-//     handler runs again instead, perhaps for the second time.
+//     connection. [EffectKey] returns the key for a payment provider.
+//   - After 408, a status of 500 or more, a panic, an incomplete response, a hijacked connection or
+//     the death of the process, the work may have been done. A retry gets 409 until a person decides
+//     (`tenure once reconcile`). With Retry, the handler runs again instead, perhaps for the second
+//     time.
 //   - 307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428 and 429 free the key, because
-//     nothing was done.
+//     nothing was done. The header Idempotency-Outcome overrides the status: `final` stores the
+//     response, and `retryable` frees the key.
 //   - A response that is flushed, or has more than 256 KiB, is sent while it is written. If it has
 //     more than 256 KiB it is not stored, and a retry gets 409.
+//   - The handler does not see Accept-Encoding, because a retry may accept other encodings.
 //
 // Invalid options panic, like invalid patterns of net/http.
 func (c *Client) Idempotent(
 	caller func(*http.Request) string, options ...IdempotentOption,
 ) func(http.Handler) http.Handler {
-	o, err := collect(options)
+	defaults := []IdempotentOption{TTL(time.Minute), MaxBody(defaultMaxBody), Wait(defaultWait),
+		Retention(defaultRetention), KeyRetention(defaultKeyRetention), IgnoreKey(isUnmarkedLogin)}
+	o, err := collect(append(defaults, options...))
 	if err == nil && o.onDeath == Skip {
 		err = invalid("Skip leaves no response to repeat: use Ask or Retry")
 	}
 	if err != nil {
 		panic(err)
 	}
-	if !o.hasTTL {
-		o.ttl = time.Minute
-	}
-	if o.service == "" {
-		o.service = os.Getenv("TENURE_SERVICE")
-	}
+	o.service = cmp.Or(o.service, os.Getenv("TENURE_SERVICE"))
+	cors := new(corsCache)
 	return func(next http.Handler) http.Handler {
-		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			key, refusal := keyOf(r)
-			switch {
-			case refusal != nil:
-				refusal.answer(w)
-			case key == "":
-				next.ServeHTTP(w, r)
-			default:
-				c.serveOnce(w, r, next, key, caller(r), o)
-			}
-		})
+		return &middleware{client: c, caller: caller, options: o, cors: cors, next: next}
 	}
 }
 
-// serveOnce handles a request that has a key.
-func (c *Client) serveOnce(
-	w http.ResponseWriter, r *http.Request, next http.Handler, key, caller string, o options,
-) {
-	if isPlaceholder(caller) {
-		refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller").answer(w)
+// isUnmarkedLogin reports whether a request is a login that no router has matched to a single route
+// yet. In that case the middleware covers many routes.
+func isUnmarkedLogin(r *http.Request) bool {
+	isSingleRoute := r.Pattern != "" && !slices.ContainsFunc([]string{"/", "...}", "*"},
+		func(rest string) bool { return strings.HasSuffix(r.Pattern, rest) })
+	path, _ := target(r)
+	return !isSingleRoute && isLogin(path)
+}
+
+// EffectKey returns Attempt.Key for the request that has this context, or "" if Idempotent does not
+// protect the request. Send it to a provider that supports idempotency keys.
+func EffectKey(ctx context.Context) string {
+	if run, ok := ctx.Value(runContextKey{}).(*keyedRun); ok {
+		return run.attempt.Key
+	}
+	return ""
+}
+
+// WrapServer lets Idempotent see requests as the client sent them, and responses as the client
+// receives them. Put it outside of all other middleware:
+//
+//	http.ListenAndServe(":8080", tenure.WrapServer(transaction(router)))
+//
+// A response is then stored after all middleware has returned. If a commit fails after the handler
+// has reported success, the outcome is unknown, and no retry gets that success. Bodies up to 16 MiB
+// can be compared even if other middleware has read them. Requests without a key pass unchanged.
+func WrapServer(next http.Handler) http.Handler {
+	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+		if key, _ := keyOf(r); key == "" || wrappedOf(r) != nil {
+			next.ServeHTTP(w, r)
+			return
+		}
+		wrapped := &wrappedRequest{name: requestName(r), body: copyBody(r, defaultMaxBody)}
+		r = plainRequest(context.WithValue(r.Context(), wrappedContextKey{}, wrapped), r)
+		r.Body = wrapped.body
+		response, returned := newRecorder(w), false
+		defer func() {
+			if run := wrapped.end(); run != nil {
+				run.finish(response, returned)
+			} else if returned {
+				response.release()
+			}
+		}()
+		next.ServeHTTP(response, r)
+		returned = true
+	})
+}
+
+type (
+	runContextKey     struct{}
+	wrappedContextKey struct{}
+)
+
+// wrappedRequest is what WrapServer and Idempotent share. They may run in different goroutines, as
+// with http.TimeoutHandler.
+type wrappedRequest struct {
+	name string
+	body *bodyCopy
+
+	mu       sync.Mutex
+	run      *keyedRun
+	hasEnded bool
+}
+
+// requestName distinguishes a request from others that a handler makes with the same context.
+func requestName(r *http.Request) string {
+	return r.RequestURI + " " + r.Header.Get("Idempotency-Key")
+}
+
+func wrappedOf(r *http.Request) *wrappedRequest {
+	if wrapped, ok := r.Context().Value(wrappedContextKey{}).(*wrappedRequest); ok && wrapped.name == requestName(r) {
+		return wrapped
+	}
+	return nil
+}
+
+// adopt leaves the end of a run to WrapServer. It fails if the client already has a response.
+func (w *wrappedRequest) adopt(run *keyedRun) bool {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	if w.hasEnded || w.run != nil {
+		return false
+	}
+	w.run = run
+	return true
+}
+
+func (w *wrappedRequest) end() *keyedRun {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.hasEnded = true
+	return w.run
+}
+
+// plainRequest returns a copy of a request that asks for a response without compression.
+func plainRequest(ctx context.Context, r *http.Request) *http.Request {
+	r = r.WithContext(ctx)
+	r.Header = r.Header.Clone()
+	r.Header.Del("Accept-Encoding")
+	return r
+}
+
+type middleware struct {
+	client *Client
+	caller func(*http.Request) string
+	options
+	cors *corsCache
+	next http.Handler
+}
+
+func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
+	// If both the application and the route have the middleware, the outer one does the work.
+	outer, _ := r.Context().Value(runContextKey{}).(*keyedRun)
+	isProtected := outer != nil && outer.name == requestName(r)
+	key, refusal := keyOf(r)
+	if key == "" && refusal == nil || isProtected || m.ignoreKey != nil && m.ignoreKey(r) {
+		m.next.ServeHTTP(w, r)
+		m.cors.learn(r, w.Header())
 		return
+	}
+	if refusal == nil {
+		refusal = m.serveOnce(w, r, key)
+	}
+	if refusal != nil {
+		m.cors.apply(r, w.Header(), nil)
+		refusal.answer(w)
+	}
+}
+
+// serveOnce runs or replays a request that has a key, or returns why it does neither.
+func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key string) *refusal {
+	wrapped := wrappedOf(r)
+	if buffer := bufferAround(w, r); buffer != nil && wrapped == nil {
+		return m.misplaced(r, fmt.Sprintf("outer middleware holds the response back in a %T, "+
+			"so the client may get another one than the one that is stored", buffer))
+	}
+	waiting := r.Context()
+	// A client that disconnects ends the wait, but not a call that may have started the attempt.
+	ctx := context.WithoutCancel(waiting)
+	r = plainRequest(ctx, r)
+	copied := copyBody(r, m.maxBody)
+	r.Body = copied // caller may read it
+	caller := m.caller(r)
+	if isPlaceholder(caller) {
+		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
 	}
 	if slices.Contains(guests, strings.ToLower(caller)) {
 		if err := checkGuestKey(key); err != nil {
-			refuse(400, "key-malformed", "new-key", err.Error()).answer(w)
-			return
+			return refuse(400, "key-malformed", "new-key", err.Error())
 		}
 	}
-	body, err := io.ReadAll(http.MaxBytesReader(w, r.Body, requestMax))
-	if err != nil {
-		var tooLarge *http.MaxBytesError
-		if errors.As(err, &tooLarge) {
-			refuse(413, "request-too-large", "new-key", "the body is too large").answer(w)
-		} else {
-			refuse(400, "request-unreadable", "same-key", "the body could not be read").answer(w)
-		}
-		return
+	body, refusal := m.readBody(r, copied, wrapped)
+	if refusal != nil {
+		return refusal
 	}
+	r.Body = io.NopCloser(bytes.NewReader(copied.bytes))
+
 	path, _ := target(r)
-	service := cmp.Or(o.service, serviceOfHost(r.Host), filepath.Base(os.Args[0]))
+	service := cmp.Or(m.service, serviceOfHost(r.Host), filepath.Base(os.Args[0]))
 	scope := scopeOf(service, caller, r.Method, path)
 	details := Fields{
-		"note":        note(r),
-		"fingerprint": Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)},
+		"note":             note(r),
+		"fingerprint":      Fields{"algorithm": fingerprintRules, "digest": fingerprint(r, body)},
+		"key_retention_ms": m.keyRetention.Milliseconds(),
 	}
-	// A client that disconnects ends the wait, but not a call that may have started the attempt.
-	ctx := context.WithoutCancel(r.Context())
-	a, replay, err := c.begin(ctx, r.Context(), Fields{"scope": scope, "key": key}, details, o)
+	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, m.options)
 	if err != nil {
 		refusal := refusalOf(err)
 		if refusal.status == 503 { // the client must not see the addresses of this network
-			c.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
+			m.client.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
 		}
-		refusal.answer(w)
-		return
+		return refusal
 	}
 	if replay != nil {
-		replay.answer(w)
-		return
+		m.replay(w, r, replay)
+		return nil
 	}
 
 	working, stop := context.WithCancelCause(ctx)
-	settled := a.beat(stop)
-	record := &recorder{caller: w, header: w.Header().Clone(), digest: sha256.New()}
-	returned := false
-	defer func() {
-		stop(nil)
-		if !returned { // the handler panics, which net/http handles
-			settled()
-			go a.end(context.Background(), "fail", Fields{"unknown": true})
+	defer stop(nil)
+	run := &keyedRun{attempt: a, stopBeat: a.beat(stop), name: requestName(r), note: note(r),
+		hasForgeryToken: hasForgeryToken(r, body), before: w.Header().Clone(), response: newRecorder(w)}
+	run.response.ignoresClient = true
+	defer func() { // even if the handler panics
+		if run.returned {
+			m.cors.learn(r, w.Header())
 		}
+		run.handlerEnded(wrapped)
 	}()
-	r = r.WithContext(working)
-	r.Body = io.NopCloser(bytes.NewReader(body))
-	next.ServeHTTP(record, r)
-	record.WriteHeader(http.StatusOK) // unless it has a status
-	returned = true
+	m.next.ServeHTTP(run.response, r.WithContext(context.WithValue(working, runContextKey{}, run)))
+	run.returned = true
+	return nil
+}
 
-	stored := make(chan error, 1)
-	go func() {
-		defer settled()
-		stored <- a.settle(record)
-	}()
-	select {
-	case err = <-stored:
-	case <-time.After(storeWait): // the work is done: an error now would make the client repeat it
+// readBody returns the bytes that the client has sent.
+func (m *middleware) readBody(r *http.Request, copied *bodyCopy, wrapped *wrappedRequest) ([]byte, *refusal) {
+	body, err := copied.all()
+	isGone := errors.Is(err, http.ErrBodyReadAfterClose) || err == nil && isIncomplete(r, body)
+	if wrapped != nil && err == nil {
+		if original, failed := wrapped.body.all(); !wrapped.body.isTooLarge() {
+			body, err, isGone = original, failed, false
+		}
 	}
-	if errors.Is(err, ErrFenced) && !record.isLive {
-		refuse(409, "superseded", "same-key", "another attempt took over while this one was running: retry to get its response").after(time.Second).answer(w)
+	tooLarge := &http.MaxBytesError{Limit: m.maxBody}
+	switch {
+	case errors.As(err, &tooLarge) || max(int64(len(body)), r.ContentLength) > m.maxBody:
+		return nil, refuse(413, "request-too-large", "new-key", fmt.Sprintf(
+			"a request with a key can have at most %d bytes here: tenure.MaxBody sets this limit", tooLarge.Limit))
+	case isGone:
+		return nil, m.misplaced(r, "outer middleware has read the body, for example with ParseForm, "+
+			"so the request cannot be compared with its retries")
+	case err != nil:
+		return nil, refuse(400, "request-unreadable", "same-key", "the body could not be read")
+	}
+	return body, nil
+}
+
+// isIncomplete reports whether a part of the body was read before.
+func isIncomplete(r *http.Request, body []byte) bool {
+	if r.ContentLength < 0 {
+		return len(body) == 0 && r.Header.Get("Content-Type") != ""
+	}
+	// A body that outer middleware has decompressed may be shorter.
+	return int64(len(body)) < r.ContentLength && (len(body) == 0 || r.Header.Get("Content-Encoding") == "")
+}
+
+// misplaced refuses a request that cannot be protected with this order of middleware.
+func (m *middleware) misplaced(r *http.Request, why string) *refusal {
+	why += ": put tenure.WrapServer around the handler of the server, or Idempotent outside of that middleware"
+	m.client.log.Error("tenure: "+why, "request", note(r))
+	return refuse(500, "misconfigured", "same-key", why)
+}
+
+// replay sends a stored response. Its headers replace those of outer middleware, as they did the
+// first time.
+func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *replay) {
+	header, stored := w.Header(), http.Header{}
+	for _, one := range replay.Result.Headers {
+		stored.Add(one.Name, one.Value)
+	}
+	m.cors.apply(r, header, stored)
+	for _, name := range corsHeaders {
+		stored.Del(name)
+	}
+	for _, name := range names(header["Vary"]) {
+		if !slices.Contains(names(stored["Vary"]), name) {
+			stored.Add("Vary", name)
+		}
+	}
+	maps.Copy(header, stored)
+	header.Set("Idempotent-Replayed", "true")
+	header.Set("Age", strconv.FormatInt(replay.Finished/1000, 10))
+	header.Set("Idempotency-First-Seen", strconv.FormatInt(replay.FirstSeen/1000, 10))
+	w.WriteHeader(cmp.Or(replay.Result.Status, http.StatusOK)) // an operator may have given none
+	io.WriteString(w, replay.body())
+}
+
+// keyedRun is a request whose handler runs under an attempt.
+type keyedRun struct {
+	attempt         *attempt
+	stopBeat        func()
+	name, note      string
+	hasForgeryToken bool
+	before          http.Header // what outer middleware had set
+	response        *recorder   // what the handler has written
+	returned        bool        // the handler has not panicked
+}
+
+// handlerEnded ends the attempt, or leaves that to WrapServer.
+func (run *keyedRun) handlerEnded(wrapped *wrappedRequest) {
+	response := run.response
+	if wrapped == nil {
+		// The server sends 200 if nothing was written. But a framework may still turn an error of
+		// the handler into a response, or may have let the handler write past the recorder.
+		if run.returned && response.status == 0 && !response.isBroken && !isServerWriter(response.next) {
+			response.isDone = true
+			run.end(run.unknown("the handler has written no response: call WriteHeader, or use tenure.WrapServer"))
+			return
+		}
+		run.finish(response, run.returned)
 		return
 	}
-	record.goLive()
+	if run.returned {
+		response.release()
+	}
+	response.isDone = true
+	if !wrapped.adopt(run) {
+		run.end(run.unknown("the client got a response before the handler had ended"))
+	}
+}
+
+func isServerWriter(w http.ResponseWriter) bool { return strings.HasPrefix(packageOf(w), "net/http") }
+
+// finish stores the outcome, and then releases the response that the client gets.
+func (run *keyedRun) finish(final *recorder, returned bool) {
+	if !returned {
+		final.isDone = true
+		run.end(run.unknown("a panic"))
+		return
+	}
+	if !final.isBroken {
+		final.WriteHeader(http.StatusOK) // unless it has a status
+	}
+	if err := run.end(run.outcome(final)); errors.Is(err, ErrFenced) && !final.isLive {
+		final.isDone = true
+		clear(final.Header())
+		maps.Copy(final.Header(), run.before)
+		refuse(409, "superseded", "same-key",
+			"another attempt took over while this one was running: retry to get its response").
+			after(time.Second).answer(final.next)
+	}
+	final.release()
 }
 
 // Statuses that mean that nothing was done, so a retry may succeed. After 307 and 308 the client
 // sends the same request to another path.
 var released = []int{307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429}
 
-// settle ends the attempt with the outcome that the response shows.
-func (a *attempt) settle(record *recorder) error {
-	ctx, outcome := context.Background(), record.stored.Get("Idempotency-Outcome")
-	switch status := record.status; {
-	case outcome == "retryable":
-		return a.end(ctx, "fail", Fields{"retryable": true})
-	case outcome == "final":
-	case slices.Contains(released, status):
-		return a.end(ctx, "fail", Fields{"nothing_ran": true})
+// outcome returns the call that ends the attempt, by the response that the client gets.
+func (run *keyedRun) outcome(final *recorder) func() error {
+	// A replay passes through outer middleware again. So the handler's own response is stored,
+	// unless that middleware has replaced it.
+	response := final
+	if run.returned && run.response.status == final.status && final.header.Get(outcomeHeader) == "" {
+		response = run.response
+	}
+	status, stated := response.status, response.header.Get(outcomeHeader)
+	length, err := strconv.Atoi(response.header.Get("Content-Length"))
+	isCut := err == nil && length > response.size && status != http.StatusNotModified
+	switch {
+	case stated == "retryable":
+		return run.fail("retryable")
+	case final.isBroken || run.response.isBroken || isCut:
+		return run.unknown("the response is incomplete, or an error came after its status")
+	case !run.returned && (status < 400 || run.response.isLive):
+		return run.unknown("a panic")
+	case stated == "final":
+	// After a stale CSRF token, the page sends the same request with a new one.
+	case slices.Contains(released, status), run.hasForgeryToken && (status == 400 || status == 422):
+		return run.fail("nothing_ran")
 	case status == 408 || status >= 500:
-		return a.end(ctx, "fail", Fields{"unknown": true})
+		return run.unknown("status " + strconv.Itoa(status))
 	}
-	result := Fields{"status": record.status, "replaceable": record.status >= 400 && record.status < 500}
-	return a.complete(ctx, result, record.content(), record.size, record.digest.Sum(nil))
+	result := Fields{"status": status, "replaceable": status >= 400 && status < 500}
+	content, size, digest := response.content(run.before), response.size, response.digest.Sum(nil)
+	return func() error { return run.attempt.complete(context.Background(), result, content, size, digest) }
 }
 
-// recorder records a response. The caller gets it only after it was stored, unless it is flushed or
-// too large to be stored.
-type recorder struct {
-	caller http.ResponseWriter
-	header http.Header // as the handler sees it
-	stored http.Header // as it was when the response began
-	status int
-	body   []byte
-	size   int
-	digest hash.Hash
-	isLive bool
+func (run *keyedRun) fail(how string) func() error {
+	return func() error { return run.attempt.end(context.Background(), "fail", Fields{how: true}) }
 }
 
-func (r *recorder) Header() http.Header { return r.header }
-
-func (r *recorder) WriteHeader(status int) {
-	if status >= 200 && r.status == 0 {
-		r.status, r.stored = status, r.header.Clone()
-	}
+func (run *keyedRun) unknown(reason string) func() error {
+	run.attempt.client.log.Warn("tenure: the outcome of a request is unknown",
+		"request", run.note, "key", run.attempt.ref["key"], "reason", reason)
+	return run.fail("unknown")
 }
 
-// Write never fails: the handler continues if the caller has disconnected.
-func (r *recorder) Write(part []byte) (int, error) {
-	if r.status == 0 {
-		// net/http would detect the type too, but from other first bytes in a replay.
-		if r.header.Get("Content-Type") == "" && r.header.Get("Content-Encoding") == "" {
-			r.header.Set("Content-Type", http.DetectContentType(part))
-		}
-		r.WriteHeader(http.StatusOK)
+// end makes the call that ends the attempt. If that is slow, it continues in the background: the
+// work is done, and an error now would make the client repeat it.
+func (run *keyedRun) end(call func() error) error {
+	ended := make(chan error, 1)
+	go func() {
+		defer run.stopBeat()
+		ended <- call()
+	}()
+	select {
+	case err := <-ended:
+		return err
+	case <-time.After(storeWait):
+		return nil
 	}
-	r.size += len(part)
-	r.digest.Write(part)
-	if r.size > resultMax {
-		r.goLive()
-	} else {
-		r.body = append(r.body, part...)
-	}
-	if r.isLive {
-		r.caller.Write(part)
-	}
-	return len(part), nil
-}
-
-// Flush sends everything that was written.
-func (r *recorder) Flush() {
-	r.goLive()
-	http.NewResponseController(r.caller).Flush()
-}
-
-// goLive sends what was recorded. Later writes are sent at once.
-func (r *recorder) goLive() {
-	if r.isLive {
-		return
-	}
-	r.isLive = true
-	if r.status == 0 {
-		r.WriteHeader(http.StatusOK)
-	}
-	header := r.caller.Header()
-	clear(header)
-	for name, values := range r.stored {
-		if name != "Idempotency-Outcome" {
-			header[name] = values
-		}
-	}
-	r.caller.WriteHeader(r.status)
-	r.caller.Write(r.body)
-}
-
-// content returns the headers and the body that are stored.
-func (r *recorder) content() Fields {
-	stored := r.stored.Clone()
-	for _, name := range notStored {
-		stored.Del(name)
-	}
-	headers := []Fields{}
-	for name, values := range stored {
-		for _, value := range values {
-			headers = append(headers, Fields{"name": name, "value": strings.ToValidUTF8(value, "?")})
-		}
-	}
-	return Fields{"headers": headers}.set("body", r.body)
-}
-
-func (r *replay) answer(w http.ResponseWriter) {
-	header := w.Header()
-	for _, one := range r.Result.Headers {
-		header.Del(one.Name)
-	}
-	for _, one := range r.Result.Headers {
-		header.Add(one.Name, one.Value)
-	}
-	header.Set("Idempotent-Replayed", "true")
-	header.Set("Age", strconv.FormatInt(r.Finished/1000, 10))
-	header.Set("Idempotency-First-Seen", strconv.FormatInt(r.FirstSeen/1000, 10))
-	w.WriteHeader(r.Result.Status)
-	io.WriteString(w, r.body())
 }
 
 // keyOf returns the key of a request, or "" if it has none and needs none.

@@ -197,7 +197,7 @@ func TestFiftyClicksAreOnePayment(t *testing.T) {
 			}
 		}
 		io.WriteString(w, "paid")
-	})
+	}, Wait(0))
 	var all sync.WaitGroup
 	for range 50 {
 		all.Add(1)
@@ -216,22 +216,33 @@ func TestFiftyClicksAreOnePayment(t *testing.T) {
 	}
 }
 
-func TestWhatAnAnswerSaysOfItsKey(t *testing.T) {
+func TestStatusAndOutcomeHeaderDecideAboutTheKey(t *testing.T) {
 	t.Parallel()
-	for _, c := range []struct {
-		status  int
-		outcome string
-		runs    int32 // of two requests
-		second  int
-	}{{201, "", 1, 201}, {422, "", 1, 422}, {403, "", 2, 403}, {500, "", 1, 409}, {500, "final", 1, 500}, {500, "retryable", 2, 500}} {
+	var shared struct {
+		Statuses []struct {
+			Status      int
+			Outcome, Is string
+		}
+	}
+	readExamples(t, &shared)
+	for _, c := range shared.Statuses {
 		s := openShop(t, func(w http.ResponseWriter, _ *http.Request) {
-			w.Header().Set("Idempotency-Outcome", c.outcome)
-			w.WriteHeader(c.status)
+			w.Header().Set("Idempotency-Outcome", c.Outcome)
+			w.WriteHeader(c.Status)
 		})
-		key := fmt.Sprint(c.status, c.outcome)
+		key := fmt.Sprint(c.Status, c.Outcome)
 		first, _, header := s.ask(t, "/status", "ann", key, "")
-		second, _, _ := s.ask(t, "/status", "ann", key, "")
-		if first != c.status || second != c.second || s.runs.Load() != c.runs || header.Get("Idempotency-Outcome") != "" {
+		second, body, again := s.ask(t, "/status", "ann", key, "")
+		is := "wrong"
+		switch runs := s.runs.Load(); {
+		case runs == 2 && second == c.Status:
+			is = "release"
+		case runs == 1 && second == c.Status && again.Get("Idempotent-Replayed") == "true":
+			is = "store"
+		case runs == 1 && second == 409 && strings.Contains(body, "needs-reconcile"):
+			is = "unknown"
+		}
+		if first != c.Status || is != c.Is || header.Get("Idempotency-Outcome")+again.Get("Idempotency-Outcome") != "" {
 			t.Errorf("%v: %d, then %d after %d runs", c, first, second, s.runs.Load())
 		}
 	}

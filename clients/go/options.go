@@ -36,12 +36,17 @@ type (
 )
 
 type options struct {
-	ttl     time.Duration
-	hasTTL  bool
-	wait    time.Duration
-	lock    Fields // of the call that takes a lock
-	onDeath OnDeath
-	service string
+	ttl       time.Duration
+	hasTTL    bool
+	wait      time.Duration
+	lock      Fields // of the call that takes a lock
+	onDeath   OnDeath
+	retention time.Duration // 0: the default of the server
+
+	service      string
+	maxBody      int64
+	keyRetention time.Duration
+	ignoreKey    IgnoreKey
 }
 
 // waitMax is the longest wait that the server accepts. A longer one lasts until ctx ends.
@@ -152,6 +157,28 @@ func (d OnDeath) apply(o *options) error {
 }
 
 func (OnDeath) forOnce() {}
+
+// Retention is how long a result is stored: by default 30 days for Once, and 24 hours for
+// Idempotent. A later call with a longer retention extends it, and no call shortens it.
+type Retention time.Duration
+
+// RetainForever is the longest retention, 100 years.
+const RetainForever = Retention(3_155_760_000_000 * time.Millisecond)
+
+func (r Retention) apply(o *options) error {
+	o.retention = time.Duration(r)
+	return r.check()
+}
+
+func (r Retention) check() error {
+	if r < Retention(time.Minute) || r > RetainForever {
+		return invalid("a retention must be between 1m and 100 years, not %v: "+
+			"write tenure.Retention(48 * time.Hour) or tenure.RetainForever", time.Duration(r))
+	}
+	return nil
+}
+
+func (Retention) forOnce() {}
 
 // processName identifies this process for people.
 var processName = sync.OnceValue(func() string {

@@ -17,12 +17,10 @@ func main() {
 		log.Fatal(err)
 	}
 	user := func(r *http.Request) string { return r.Header.Get("X-User") } // as your login knows it
-	once := client.Idempotent(user, tenure.Service("shop"), tenure.Retry,
-		tenure.TTL(3*time.Second), tenure.Wait(10*time.Second))
+	once := client.Idempotent(user, tenure.Service("shop"), tenure.Retry, tenure.TTL(3*time.Second))
 	pay := func(w http.ResponseWriter, r *http.Request) {
-		key := user(r) + "/" + r.Header.Get("Idempotency-Key")
-		io.WriteString(w, world.Charge(key, r.PathValue("order")))
+		io.WriteString(w, world.Charge(tenure.EffectKey(r.Context()), r.PathValue("order")))
 	}
 	http.Handle("POST /orders/{order}", once(http.HandlerFunc(pay)))
-	log.Fatal(http.ListenAndServe(os.Args[1], nil))
+	log.Fatal(http.ListenAndServe(os.Args[1], tenure.WrapServer(http.DefaultServeMux)))
 }

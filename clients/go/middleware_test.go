@@ -1,0 +1,491 @@
+package tenure
+
+import (
+	"bufio"
+	"bytes"
+	"compress/gzip"
+	"fmt"
+	"io"
+	"log"
+	"net/http"
+	"net/http/httptest"
+	"slices"
+	"strconv"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"tenure/internal/member"
+)
+
+// These tests put Idempotent among other middleware.
+
+type layer = func(http.Handler) http.Handler
+
+func protect(t *testing.T, options ...IdempotentOption) layer {
+	options = append(options, Service(t.Name()))
+	return connect(t).Idempotent(func(*http.Request) string { return "ann" }, options...)
+}
+
+// serve starts a server, and returns its URL. The first layer is the outermost.
+func serve(t *testing.T, handle http.HandlerFunc, layers ...layer) string {
+	var handler http.Handler = handle
+	for _, wrap := range slices.Backward(layers) {
+		handler = wrap(handler)
+	}
+	server := httptest.NewUnstartedServer(handler)
+	server.Config.ErrorLog = log.New(io.Discard, "", 0)
+	server.Start()
+	t.Cleanup(server.Close)
+	return server.URL
+}
+
+func around(do func(w http.ResponseWriter, r *http.Request, next http.Handler)) layer {
+	return func(next http.Handler) http.Handler {
+		return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) { do(w, r, next) })
+	}
+}
+
+// received is a response. Its status is 0 if the connection broke.
+type received struct {
+	status          int
+	body            string
+	header, trailer http.Header
+}
+
+func (r received) is(kind string) bool { return strings.Contains(r.body, "idempotency:"+kind) }
+
+// rawClient neither decompresses responses nor repeats requests.
+var rawClient = &http.Client{Transport: &http.Transport{DisableCompression: true, DisableKeepAlives: true}}
+
+func newRequest(t *testing.T, method, url string, body io.Reader, headers ...string) *http.Request {
+	request, err := http.NewRequest(method, url, body)
+	check(t, err)
+	request.Header.Set("Idempotency-Key", "order-1")
+	for pair := range slices.Chunk(headers, 2) {
+		request.Header.Set(pair[0], pair[1])
+	}
+	return request
+}
+
+func send(request *http.Request) received {
+	response, err := rawClient.Do(request)
+	if err != nil {
+		return received{}
+	}
+	defer response.Body.Close()
+	body, err := io.ReadAll(response.Body)
+	if err != nil {
+		return received{}
+	}
+	return received{response.StatusCode, string(body), response.Header, response.Trailer}
+}
+
+func post(t *testing.T, url, body string, headers ...string) received {
+	return send(newRequest(t, "POST", url, strings.NewReader(body), headers...))
+}
+
+func created(runs *atomic.Int32) http.HandlerFunc {
+	return func(w http.ResponseWriter, _ *http.Request) {
+		w.WriteHeader(201)
+		fmt.Fprint(w, "order ", runs.Add(1))
+	}
+}
+
+type bufferedWriter struct {
+	http.ResponseWriter
+	status int
+	body   bytes.Buffer
+}
+
+func (b *bufferedWriter) WriteHeader(status int)         { b.status = status }
+func (b *bufferedWriter) Write(part []byte) (int, error) { return b.body.Write(part) }
+
+// transactions returns the usual ways to commit after a handler, and to report that this failed.
+// Only the first commit can fail.
+func transactions(firstFails bool) map[string]layer {
+	var commits atomic.Int32
+	fails := func() bool { return commits.Add(1) == 1 && firstFails }
+	reply := func(w http.ResponseWriter, status int, body io.WriterTo) {
+		if fails() {
+			http.Error(w, "the commit failed", 500)
+			return
+		}
+		w.WriteHeader(status)
+		body.WriteTo(w)
+	}
+	return map[string]layer{
+		"buffer": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+			buffer := &bufferedWriter{ResponseWriter: w}
+			next.ServeHTTP(buffer, r)
+			reply(w, buffer.status, &buffer.body)
+		}),
+		"recorder": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+			buffer := httptest.NewRecorder()
+			next.ServeHTTP(buffer, r)
+			reply(w, buffer.Code, buffer.Body)
+		}),
+		"late error": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+			if next.ServeHTTP(w, r); fails() {
+				http.Error(w, "the commit failed", 500)
+			}
+		}),
+		"late panic": around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+			if next.ServeHTTP(w, r); fails() {
+				panic("the commit failed")
+			}
+		}),
+	}
+}
+
+func TestAResponseIsStoredOnlyIfItsCommitSucceeds(t *testing.T) {
+	t.Parallel()
+	for _, fails := range []bool{false, true} {
+		for name := range transactions(fails) {
+			for _, place := range []string{"inside", "outside"} {
+				t.Run(fmt.Sprint(name, " ", place, " ", fails), func(t *testing.T) {
+					transaction := transactions(fails)[name]
+					layers := []layer{protect(t), transaction}
+					if place == "outside" {
+						layers = []layer{WrapServer, transaction, protect(t)}
+					}
+					var runs atomic.Int32
+					url := serve(t, created(&runs), layers...)
+					first, retry := post(t, url, ""), post(t, url, "")
+					isRight := first.status == 201 && retry.status == 201 && retry.body == "order 1"
+					if fails {
+						isRight = first.status != 201 && !strings.Contains(first.body, "order") && retry.is("needs-reconcile")
+					}
+					if !isRight || runs.Load() != 1 {
+						t.Fatal(first, retry, runs.Load())
+					}
+				})
+			}
+		}
+	}
+}
+
+func TestNothingRunsBehindABufferWithoutWrapServer(t *testing.T) {
+	t.Parallel()
+	for _, name := range []string{"buffer", "recorder"} {
+		var runs atomic.Int32
+		got := post(t, serve(t, created(&runs), transactions(false)[name], protect(t)), "")
+		if got.status != 500 || !strings.Contains(got.body, "tenure.WrapServer") || runs.Load() != 0 {
+			t.Error(name, got, runs.Load())
+		}
+	}
+}
+
+func TestAnErrorThatOuterMiddlewareWritesIsStored(t *testing.T) {
+	t.Parallel()
+	// Frameworks write the errors that handlers return or throw after all middleware has ended.
+	writesErrors := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		defer func() {
+			recover()
+			http.Error(w, "no such item", 404)
+		}()
+		next.ServeHTTP(struct{ http.ResponseWriter }{w}, r)
+	})
+	for _, how := range []string{"/returned", "/thrown"} {
+		var runs atomic.Int32
+		handle := func(http.ResponseWriter, *http.Request) {
+			if runs.Add(1); how == "/thrown" {
+				panic(404)
+			}
+		}
+		url := serve(t, handle, WrapServer, writesErrors, protect(t)) + how
+		first, retry := post(t, url, "a"), post(t, url, "a")
+		if first.status != 404 || retry.status != 404 || !strings.HasPrefix(retry.body, first.body) || runs.Load() != 1 {
+			t.Error(how, first, retry, runs.Load())
+		}
+		if corrected := post(t, url, "b"); runs.Load() != 2 {
+			t.Error("the key is not free for a corrected request:", corrected)
+		}
+		url = serve(t, handle, writesErrors, protect(t)) + how + "/unwrapped"
+		if first, retry = post(t, url, "a"), post(t, url, "a"); first.status != 404 || !retry.is("needs-reconcile") {
+			t.Error(how, first, retry)
+		}
+	}
+}
+
+func TestTheOutcomeIsUnknownAfterATimeoutOfOuterMiddleware(t *testing.T) {
+	t.Parallel()
+	timedOut := make(chan bool)
+	timeout := func(next http.Handler) http.Handler {
+		limited := http.TimeoutHandler(next, time.Millisecond, "")
+		return around(func(w http.ResponseWriter, r *http.Request, _ http.Handler) {
+			if r.Header.Get("X-Retry") != "" {
+				next.ServeHTTP(w, r)
+			} else {
+				limited.ServeHTTP(w, r)
+			}
+		})(nil)
+	}
+	began := make(chan bool, 1)
+	url := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		began <- true
+		<-timedOut
+		w.WriteHeader(201)
+	}, WrapServer, timeout, protect(t, Wait(member.Timeout)))
+	first := post(t, url, "")
+	<-began
+	close(timedOut)
+	if retry := post(t, url, "", "X-Retry", "yes"); first.status != 503 || !retry.is("needs-reconcile") {
+		t.Fatal(first, retry)
+	}
+}
+
+func TestABrokenResponseIsNotReplayed(t *testing.T) {
+	t.Parallel()
+	recovers := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		defer func() { recover() }()
+		next.ServeHTTP(w, r)
+	})
+	for name, handle := range map[string]http.HandlerFunc{
+		"/panic": func(w http.ResponseWriter, _ *http.Request) {
+			io.WriteString(w, "one of two")
+			w.(http.Flusher).Flush()
+			panic("a bug")
+		},
+		"/error": func(w http.ResponseWriter, _ *http.Request) {
+			io.WriteString(w, "one of two")
+			w.(http.Flusher).Flush()
+			http.Error(w, "failed", 500)
+		},
+		"/short": func(w http.ResponseWriter, _ *http.Request) {
+			w.Header().Set("Content-Length", "100")
+			io.WriteString(w, "one of two")
+		},
+		"/hijacked": func(w http.ResponseWriter, _ *http.Request) {
+			conn, _, err := w.(http.Hijacker).Hijack()
+			if err != nil {
+				t.Error(err)
+				return
+			}
+			conn.Close()
+		},
+	} {
+		for i, layers := range [][]layer{{recovers, protect(t)}, {WrapServer, recovers, protect(t)}} {
+			url := serve(t, handle, layers...) + name + strconv.Itoa(i)
+			post(t, url, "")
+			if retry := post(t, url, ""); !retry.is("needs-reconcile") {
+				t.Error(name, i, retry)
+			}
+		}
+	}
+}
+
+func TestAStreamArrivesWhileItIsWrittenAndIsReplayedWhole(t *testing.T) {
+	t.Parallel()
+	arrived := make(chan bool)
+	url := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		control := http.NewResponseController(w)
+		w.Header().Set("Trailer", "X-Sum")
+		io.WriteString(w, "one\n")
+		if err := control.SetWriteDeadline(time.Now().Add(member.Timeout)); err != nil || control.Flush() != nil {
+			t.Error(err)
+		}
+		select {
+		case <-arrived:
+		case <-time.After(member.Timeout):
+			t.Error("the first part was held back")
+		}
+		io.WriteString(w, "two\n")
+		w.Header().Set("X-Sum", "3")
+	}, WrapServer, protect(t))
+	response, err := rawClient.Do(newRequest(t, "POST", url, nil))
+	check(t, err)
+	defer response.Body.Close()
+	lines := bufio.NewReader(response.Body)
+	lines.ReadString('\n')
+	close(arrived)
+	io.Copy(io.Discard, lines)
+	retry := post(t, url, "")
+	if retry.body != "one\ntwo\n" || retry.trailer.Get("X-Sum") != "3" || response.Trailer.Get("X-Sum") != "3" {
+		t.Fatal(response.Trailer, retry)
+	}
+}
+
+type gzipWriter struct {
+	http.ResponseWriter
+	compressed *gzip.Writer
+}
+
+func (g gzipWriter) Write(part []byte) (int, error) { return g.compressed.Write(part) }
+
+// usualMiddleware does CORS, compression, request ids, sessions and security headers.
+func usualMiddleware() layer {
+	var requests atomic.Int32
+	return around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		w.Header().Add("Vary", "Origin")
+		w.Header().Add("X-Frame-Options", "DENY")
+		w.Header().Add("X-Request-Id", fmt.Sprint(requests.Add(1)))
+		w.Header().Add("Set-Cookie", fmt.Sprint("session=", requests.Load()))
+		if origin := r.Header.Get("Origin"); strings.HasSuffix(origin, ".shop") {
+			w.Header().Add("Access-Control-Allow-Origin", origin)
+		}
+		if r.Method == "OPTIONS" {
+			return
+		}
+		if r.Header.Get("Accept-Encoding") == "gzip" {
+			w.Header().Set("Content-Encoding", "gzip")
+			compressed := gzip.NewWriter(w)
+			defer compressed.Close()
+			w = gzipWriter{w, compressed}
+		}
+		next.ServeHTTP(w, r)
+	})
+}
+
+func TestReplaysAndRefusalsFitTheRetryAmongOtherMiddleware(t *testing.T) {
+	t.Parallel()
+	for name, layers := range map[string][]layer{
+		"/outside": {usualMiddleware(), protect(t)},
+		"/wrapped": {WrapServer, usualMiddleware(), protect(t)},
+		"/inside":  {protect(t), usualMiddleware()},
+	} {
+		var runs atomic.Int32
+		url := serve(t, created(&runs), layers...) + name
+		first := post(t, url, "", "Origin", "https://a.shop", "Accept-Encoding", "gzip")
+		for origin, allowed := range map[string]string{
+			"https://a.shop": "https://a.shop", "https://b.shop": "https://b.shop", "https://evil": "", "": "",
+		} {
+			send(newRequest(t, "OPTIONS", url, nil, "Origin", origin))
+			replay, refusal := post(t, url, "", "Origin", origin), post(t, url, "other", "Origin", origin)
+			if replay.body != "order 1" || !refusal.is("mismatch") || replay.header.Get("X-Frame-Options") != "DENY" {
+				t.Error(name, origin, replay, refusal)
+			}
+			for _, got := range []received{replay, refusal} {
+				for header, values := range got.header {
+					isStale := (header == "Set-Cookie" || header == "X-Request-Id") && values[0] == first.header.Get(header)
+					if len(values) > 1 || isStale || header == "Content-Encoding" {
+						t.Error(name, origin, header, values)
+					}
+				}
+				if got.header.Get("Access-Control-Allow-Origin") != allowed {
+					t.Error(name, origin, got)
+				}
+			}
+		}
+	}
+}
+
+func TestABodyThatWasParsedIsComparedByItsBytesOrRefused(t *testing.T) {
+	t.Parallel()
+	parses := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		r.ParseForm()
+		next.ServeHTTP(w, r)
+	})
+	pay := func(w http.ResponseWriter, r *http.Request) { io.WriteString(w, r.FormValue("cents")) }
+	userInForm := connect(t).Idempotent(func(r *http.Request) string { return r.FormValue("user") })
+	for _, isChunked := range []bool{false, true} {
+		submit := func(url, form string) received {
+			request := newRequest(t, "POST", fmt.Sprint(url, "/", isChunked), strings.NewReader(form),
+				"Content-Type", "application/x-www-form-urlencoded")
+			if isChunked {
+				request.ContentLength = -1
+			}
+			return send(request)
+		}
+		for _, url := range []string{serve(t, pay, WrapServer, parses, protect(t)), serve(t, pay, userInForm)} {
+			first, retry, other := submit(url, "user=ann&cents=5"), submit(url, "cents=5&user=ann"), submit(url, "user=ann&cents=9")
+			if first.body != "5" || retry.body != "5" || !other.is("mismatch") {
+				t.Error(first, retry, other)
+			}
+		}
+		if got := submit(serve(t, pay, parses, protect(t)), "cents=5"); got.status != 500 || !strings.Contains(got.body, "WrapServer") {
+			t.Error(got)
+		}
+	}
+}
+
+func TestLimitsAreThoseOfTheGateUnlessTheyAreSet(t *testing.T) {
+	t.Parallel()
+	var shared struct{ Defaults map[string]int64 }
+	readExamples(t, &shared)
+	o := protect(t)(nil).(*middleware).options
+	for name, value := range map[string]int64{"max_body_bytes": o.maxBody, "wait_ms": o.wait.Milliseconds(),
+		"retention_ms": o.retention.Milliseconds(), "key_retention_ms": o.keyRetention.Milliseconds()} {
+		if value != shared.Defaults[name] {
+			t.Errorf("%s is %d", name, value)
+		}
+	}
+	count := func(w http.ResponseWriter, r *http.Request) {
+		size, _ := io.Copy(io.Discard, r.Body)
+		fmt.Fprint(w, size)
+	}
+	photo := strings.Repeat("x", defaultMaxBody+1)
+	large := protect(t, MaxBody(len(photo)), Retention(time.Hour))
+	if got := post(t, serve(t, count, WrapServer, large), photo); got.body != strconv.Itoa(len(photo)) {
+		t.Fatal(got)
+	}
+	var reply struct {
+		Record struct {
+			Retention string `json:"retention_ms"`
+		}
+	}
+	check(t, connect(t).Read(t.Context(), "idempotency:get", Fields{"scope": scopeOf(t.Name(), "ann", "POST", "/"), "key": "order-1"}, &reply))
+	if reply.Record.Retention != "3600000" {
+		t.Fatal(reply)
+	}
+	if got := post(t, serve(t, count, protect(t, MaxBody(3))), "four"); got.status != 413 || !strings.Contains(got.body, "MaxBody") {
+		t.Fatal(got)
+	}
+}
+
+func TestLoginsAlwaysRunUnlessTheirRouteIsMarked(t *testing.T) {
+	t.Parallel()
+	var shared struct {
+		Logins []struct {
+			Path  string
+			Login bool
+		}
+	}
+	readExamples(t, &shared)
+	var runs atomic.Int32
+	url := serve(t, created(&runs), protect(t))
+	for _, one := range shared.Logins {
+		if first, retry := post(t, url+one.Path, ""), post(t, url+one.Path, ""); (first.body != retry.body) != one.Login {
+			t.Error(one, first, retry)
+		}
+	}
+	routes := http.NewServeMux()
+	routes.Handle("POST /marked/login", protect(t)(created(&runs)))
+	routes.Handle("/api/", protect(t)(created(&runs)))
+	routes.Handle("/own/", protect(t, IgnoreKey(func(r *http.Request) bool { return r.URL.Path == "/own/session" }))(created(&runs)))
+	url = serve(t, routes.ServeHTTP)
+	for path, isIgnored := range map[string]bool{"/marked/login": false, "/api/login": true, "/own/login": false, "/own/session": true} {
+		if first, retry := post(t, url+path, ""), post(t, url+path, ""); (first.body != retry.body) != isIgnored {
+			t.Error(path, first, retry)
+		}
+	}
+}
+
+func TestAStaleCSRFTokenFreesTheKey(t *testing.T) {
+	t.Parallel()
+	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.FormValue("_csrf") == "old" {
+			w.WriteHeader(400)
+		}
+	}, protect(t))
+	for _, c := range []struct {
+		token  string
+		status int
+	}{{"old", 400}, {"new", 200}} {
+		if got := post(t, url, "a=1&_csrf="+c.token, "Content-Type", "application/x-www-form-urlencoded"); got.status != c.status {
+			t.Fatal(c, got)
+		}
+	}
+}
+
+func TestEveryAttemptGetsTheSameEffectKeyEvenBehindTwoMiddlewares(t *testing.T) {
+	t.Parallel()
+	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		http.Error(w, EffectKey(r.Context()), 500)
+	}, protect(t, Retry), protect(t, Retry))
+	first, retry, other := post(t, url, ""), post(t, url, ""), post(t, url+"/other", "")
+	if len(first.body) != 65 || retry.body != first.body || other.body == first.body {
+		t.Fatal(first, retry, other)
+	}
+}

@@ -1,0 +1,308 @@
+package tenure
+
+import (
+	"bufio"
+	"bytes"
+	"crypto/sha256"
+	"hash"
+	"io"
+	"maps"
+	"net"
+	"net/http"
+	"reflect"
+	"slices"
+	"strings"
+	"time"
+)
+
+// responseHoldMax is how long a response is held back, so that it is stored before it is sent.
+const responseHoldMax = time.Second
+
+// Headers that are not stored with a response, because they belong to one connection, time or
+// trace.
+var notStored = []string{"Set-Cookie", "Date", "Content-Length", "Connection", "Keep-Alive",
+	"Proxy-Authenticate", "Proxy-Authorization", "Proxy-Connection", "Te", "Trailer",
+	"Transfer-Encoding", "Upgrade", "Traceparent", "Tracestate", "X-Request-Id", "X-Correlation-Id",
+	outcomeHeader}
+
+const outcomeHeader = "Idempotency-Outcome"
+
+// recorder records a response, and holds it back until release is called. A response that is
+// flushed, slow or too large to be stored is passed on while it is written.
+type recorder struct {
+	next http.ResponseWriter
+	// ignoresClient hides a disconnect from the handler, so that it completes the response.
+	ignoresClient bool
+
+	status int         // 0: nothing was written
+	header http.Header // as it was when the response began
+	began  time.Time
+	body   []byte
+	size   int
+	digest hash.Hash
+
+	isLive   bool // the header was passed on
+	isDone   bool // the handler has ended, and later writes are only passed on
+	isBroken bool // the response does not show the outcome
+}
+
+func newRecorder(next http.ResponseWriter) *recorder {
+	return &recorder{next: next, digest: sha256.New()}
+}
+
+func (r *recorder) Header() http.Header { return r.next.Header() }
+
+// Unwrap lets http.ResponseController set deadlines.
+func (r *recorder) Unwrap() http.ResponseWriter { return r.next }
+
+func (r *recorder) WriteHeader(status int) {
+	switch {
+	case r.isDone || status < 200:
+		r.next.WriteHeader(status)
+	case r.status == 0:
+		r.status, r.header, r.began = status, r.Header().Clone(), time.Now()
+	case r.status < 400 && status >= 400:
+		// Something has failed after the handler reported success, such as a commit. net/http would
+		// ignore this status.
+		r.isBroken = true
+		if r.isLive {
+			return
+		}
+		r.status, r.header = status, r.Header().Clone()
+		r.header.Del("Location")
+		r.header.Del("Content-Length")
+		if r.header.Get("Content-Encoding") == "" { // a compressed stream needs its beginning
+			r.body, r.size = nil, 0
+			r.digest.Reset()
+		}
+	}
+}
+
+func (r *recorder) Write(part []byte) (int, error) {
+	if r.isDone {
+		return r.next.Write(part)
+	}
+	if r.status == 0 {
+		// net/http would detect the type too, but from other first bytes in a replay.
+		header := r.Header()
+		if _, hasType := header["Content-Type"]; !hasType && header.Get("Content-Encoding") == "" {
+			header.Set("Content-Type", http.DetectContentType(part))
+		}
+		r.WriteHeader(http.StatusOK)
+	}
+	r.size += len(part)
+	r.digest.Write(part)
+	if r.size > resultMax || time.Since(r.began) > responseHoldMax {
+		r.goLive()
+	}
+	if r.size <= resultMax {
+		r.body = append(r.body, part...)
+	}
+	if r.isLive {
+		if n, err := r.next.Write(part); !r.ignoresClient {
+			return n, err
+		}
+	}
+	return len(part), nil
+}
+
+// Flush sends everything that was written.
+func (r *recorder) Flush() { r.FlushError() }
+
+// FlushError is Flush for http.ResponseController.
+func (r *recorder) FlushError() error {
+	if !r.isDone {
+		r.WriteHeader(http.StatusOK) // unless it has a status
+		r.goLive()
+	}
+	if err := http.NewResponseController(r.next).Flush(); !r.ignoresClient {
+		return err
+	}
+	return nil
+}
+
+// Hijack hands over the connection. What is sent over it cannot be recorded.
+func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
+	r.goLive()
+	conn, buffers, err := http.NewResponseController(r.next).Hijack()
+	if err == nil {
+		r.isBroken, r.isLive = true, true
+	}
+	return conn, buffers, err
+}
+
+// CloseNotify is deprecated in net/http, but the streams of gin panic without it.
+func (r *recorder) CloseNotify() <-chan bool {
+	if notifier, ok := r.next.(http.CloseNotifier); ok && !r.ignoresClient {
+		return notifier.CloseNotify()
+	}
+	return nil
+}
+
+// goLive passes on what was held back. Later writes are passed on at once.
+func (r *recorder) goLive() {
+	if r.isLive || r.isDone || r.status == 0 {
+		return
+	}
+	r.isLive = true
+	header, trailers := r.Header(), r.trailers()
+	clear(header)
+	maps.Copy(header, r.header.Clone())
+	header.Del(outcomeHeader)
+	maps.Copy(header, trailers)
+	r.next.WriteHeader(r.status)
+	if len(r.body) > 0 {
+		r.next.Write(r.body)
+	}
+}
+
+// release passes on the response, and ends the recording.
+func (r *recorder) release() {
+	r.goLive()
+	r.isDone = true
+}
+
+// trailers returns the trailers that were set so far, each name with http.TrailerPrefix.
+func (r *recorder) trailers() http.Header {
+	announced := names(r.header["Trailer"])
+	trailers := http.Header{}
+	for name, values := range r.Header() {
+		if strings.HasPrefix(name, http.TrailerPrefix) {
+			trailers[name] = values
+		} else if slices.Contains(announced, name) {
+			trailers[http.TrailerPrefix+name] = values
+		}
+	}
+	return trailers
+}
+
+// content returns the headers and the body that are stored. Headers that outer middleware had set
+// before are left out, because it sets them again for each retry.
+func (r *recorder) content(before http.Header) Fields {
+	stored := r.trailers()
+	for name, values := range r.header {
+		if !slices.Contains(notStored, http.CanonicalHeaderKey(name)) && !slices.Equal(values, before[name]) {
+			stored[name] = values
+		}
+	}
+	headers := []Fields{}
+	for name, values := range stored {
+		for _, value := range values {
+			headers = append(headers, Fields{"name": name, "value": strings.ToValidUTF8(value, "?")})
+		}
+	}
+	return Fields{"headers": headers}.set("body", r.body)
+}
+
+// names returns the header names in the values of Vary or Trailer.
+func names(values []string) (all []string) {
+	for name := range strings.SplitSeq(strings.Join(values, ","), ",") {
+		if name = strings.TrimSpace(name); name != "" {
+			all = append(all, http.CanonicalHeaderKey(name))
+		}
+	}
+	return all
+}
+
+// packageOf returns the package that defines the type of a writer.
+func packageOf(w http.ResponseWriter) string {
+	kind := reflect.TypeOf(w)
+	if kind.Kind() == reflect.Pointer {
+		kind = kind.Elem()
+	}
+	return kind.PkgPath()
+}
+
+// bufferAround returns the writer of an outer middleware that holds the response back, or nil. Such
+// middleware can still replace the response, for example if its commit fails.
+//
+// net/http has no way to ask a writer about this, so its type decides: it stores bytes, and cannot
+// flush them. Compressing and logging writers fail one of these tests.
+func bufferAround(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
+	isInServer := r.Context().Value(http.ServerContextKey) != nil
+	for packageOf(w) != "net/http" {
+		if isInServer && hasPart(reflect.TypeOf(w), isTestRecorder) {
+			return w
+		}
+		if wrapper, ok := w.(interface{ Unwrap() http.ResponseWriter }); ok {
+			w = wrapper.Unwrap()
+			if w == nil {
+				break
+			}
+			continue
+		}
+		if _, canFlush := w.(http.Flusher); !canFlush && hasPart(reflect.TypeOf(w), storesBytes) {
+			return w
+		}
+		break
+	}
+	return nil
+}
+
+func isTestRecorder(kind reflect.Type) bool { return kind.PkgPath() == "net/http/httptest" }
+
+func storesBytes(kind reflect.Type) bool {
+	return slices.Contains([]reflect.Type{reflect.TypeFor[bytes.Buffer](), reflect.TypeFor[[]byte](),
+		reflect.TypeFor[[][]byte](), reflect.TypeFor[strings.Builder]()}, kind)
+}
+
+// hasPart reports whether a type or one of its fields matches, behind a pointer or not.
+func hasPart(kind reflect.Type, matches func(reflect.Type) bool) bool {
+	direct := func(kind reflect.Type) reflect.Type {
+		if kind.Kind() == reflect.Pointer {
+			return kind.Elem()
+		}
+		return kind
+	}
+	if kind = direct(kind); kind.Kind() != reflect.Struct || matches(kind) {
+		return matches(kind)
+	}
+	return slices.ContainsFunc(reflect.VisibleFields(kind), func(field reflect.StructField) bool {
+		return matches(direct(field.Type))
+	})
+}
+
+// bodyCopy is the body of a request. It keeps the bytes that are read from it, up to a limit.
+type bodyCopy struct {
+	source io.Reader
+	limit  int64
+	bytes  []byte
+	err    error // that the source has returned, including io.EOF
+}
+
+func copyBody(r *http.Request, limit int64) *bodyCopy {
+	if r.Body == nil {
+		return &bodyCopy{source: http.NoBody, limit: limit}
+	}
+	return &bodyCopy{source: r.Body, limit: limit}
+}
+
+func (b *bodyCopy) Read(part []byte) (n int, err error) {
+	if b.err != nil {
+		return 0, b.err
+	}
+	n, b.err = b.source.Read(part)
+	if !b.isTooLarge() {
+		b.bytes = append(b.bytes, part[:n]...)
+	}
+	return n, b.err
+}
+
+// Close leaves the rest for all. The server closes the source.
+func (b *bodyCopy) Close() error { return nil }
+
+func (b *bodyCopy) isTooLarge() bool { return int64(len(b.bytes)) > b.limit }
+
+// all reads the rest, and returns the whole body.
+func (b *bodyCopy) all() ([]byte, error) {
+	for part := make([]byte, 4<<10); b.err == nil && !b.isTooLarge(); {
+		b.Read(part)
+	}
+	if b.isTooLarge() {
+		return nil, &http.MaxBytesError{Limit: b.limit}
+	}
+	if b.err != io.EOF {
+		return nil, b.err
+	}
+	return b.bytes, nil
+}
