@@ -146,9 +146,9 @@ func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
 }
 
 // complete stores the result of the work. If the server does not store its content, later callers
-// get ErrResultNotRetained.
+// get ErrResultNotRetained. They also do if content is nil.
 func (a *attempt) complete(ctx context.Context, result, content Fields, size int, digest []byte) error {
-	if size <= resultMax {
+	if content != nil && size <= resultMax {
 		err := a.end(ctx, "complete", Fields{"result": result.with(content)})
 		if err == nil || errors.Is(err, ErrFenced) || mayPass(err) {
 			return err

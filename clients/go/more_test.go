@@ -133,7 +133,7 @@ func TestAFailedEffectIsFreeForTheNextOne(t *testing.T) {
 	}
 	dies(Effect{"type": "skipped"}, Skip)
 	done, err = client.Once(ctx, Effect{"type": "skipped"}, succeeds, Skip)
-	if err != nil || done != (Done{Unconfirmed: true}) {
+	if err != nil || done != (Done[string]{Unconfirmed: true}) {
 		t.Fatal(done, err)
 	}
 }
@@ -145,7 +145,7 @@ func TestAnEffectIsItsFieldsInAnyOrder(t *testing.T) {
 		"key": "user=4%2C2,type=a%3Db%25", "result": Fields{"body": "sent"}}, nil))
 	twice := func(context.Context, Attempt) (string, error) { panic("it was done before") }
 	done, err := client.Once(t.Context(), Effect{"type": "a=b%", "user": "4,2"}, twice)
-	if err != nil || done != (Done{Result: "sent"}) {
+	if err != nil || done != (Done[string]{Result: "sent"}) {
 		t.Fatal(done, err)
 	}
 	for _, effect := range []Effect{{}, {"type": "welcome", "user": ""}} {

@@ -3,42 +3,44 @@ package tenure
 import (
 	"context"
 	"crypto/sha256"
+	"encoding/json"
 	"errors"
 	"fmt"
+	"reflect"
 	"slices"
+	"strconv"
 	"strings"
+	"unicode/utf8"
 )
 
-// Effect identifies something that happens once by its fields, such as
-// {"type": "welcome", "user": "42"}.
-type Effect map[string]string
-
-var escapeField = strings.NewReplacer("%", "%25", ",", "%2C", "=", "%3D").Replace
-
-// MarshalText returns the idempotency key of the effect: type=welcome,user=42.
-func (e Effect) MarshalText() ([]byte, error) {
-	var fields []string
-	for name, value := range e {
-		if name == "" || value == "" {
-			return nil, fmt.Errorf("%q has an empty value: is a variable not set?", name)
-		}
-		fields = append(fields, escapeField(name)+"="+escapeField(value))
-	}
-	slices.Sort(fields)
-	return []byte(strings.Join(fields, ",")), nil
-}
-
-// Done is the outcome of an effect.
-type Done struct {
-	Result string // what the work returned, now or the first time
-	Ran    bool   // the work ran in this call
+// Done is the outcome of work that happens once.
+type Done[T any] struct {
+	Result T    // what the work returned, now or the first time
+	Ran    bool // the work ran in this call
 	// Unconfirmed means that a process died during the work, which counts as done because of Skip.
-	// It may never have been done.
+	// It may never have been done, and it has no result.
 	Unconfirmed bool
 }
 
-// Once does work once, in whichever process calls it first, and stores its result for 30 days.
-// Later callers get the result. If it has more than 256 KiB, they get ErrResultNotRetained.
+// FailedError is the error of work that has failed permanently, such as a command under
+// `tenure once`. It does not run again until its record is deleted.
+type FailedError struct {
+	Key    string
+	Status int    // such as the exit code
+	Output string // empty if it was too large to store
+}
+
+func (f *FailedError) Error() string {
+	text := fmt.Sprintf("tenure: %s has failed permanently with status %d", f.Key, f.Status)
+	if output := strings.TrimSpace(f.Output); output != "" {
+		text += ": " + strings.ToValidUTF8(output[max(0, len(output)-reasonMax):], "")
+	}
+	return text
+}
+
+// Once does work once, in whichever process calls it first, and stores its result for 30 days, or
+// as long as Retention says. Later callers get the result. If it has more than 256 KiB, they get
+// ErrResultNotRetained. If a permanent failure is stored for the key, they get a *FailedError.
 //
 // If another process is doing the work, Once returns ErrInFlight at once, or waits as long as Wait
 // allows. If work returns an error, the next caller may retry. In three cases it is unknown
@@ -48,21 +50,43 @@ type Done struct {
 //
 // The context of work ends with ctx, and if another process may have started the work again.
 func (c *Client) Once(
-	ctx context.Context, effect Effect, work func(context.Context, Attempt) (string, error), options ...OnceOption,
-) (Done, error) {
+	ctx context.Context, key Key, work func(context.Context, Attempt) (string, error), options ...OnceOption,
+) (Done[string], error) {
+	return OnceJSON(ctx, c, key, work, options...)
+}
+
+// OnceJSON is [Client.Once] for results of any type.
+//
+//	done, err := tenure.OnceJSON(ctx, client, order.ID, func(context.Context, tenure.Attempt) (Receipt, error) { ... })
+//
+// A string and a []byte are stored as they are, and other values as JSON, which clients in other
+// languages can read. The first caller gets the decoded result too, so all callers get equal ones,
+// without unexported fields.
+//
+// If JSON cannot hold the result, such as NaN or a channel, the work still counts as done. The
+// first caller gets its own value, a warning is logged, and later callers get ErrResultNotRetained.
+func OnceJSON[T any](
+	ctx context.Context, c *Client, key Key, work func(context.Context, Attempt) (T, error), options ...OnceOption,
+) (Done[T], error) {
 	o, err := collect(options)
 	if err != nil {
-		return Done{}, err
+		return Done[T]{}, err
 	}
-	a, replay, err := c.begin(ctx, ctx, Fields{"key": effect}, Fields{"note": processName()}, o)
+	name, err := KeyText(key)
 	if err != nil {
-		return Done{}, named("once", err)
+		return Done[T]{}, err
 	}
-	if replay != nil && replay.Failed {
-		return Done{}, fmt.Errorf("tenure: %v has failed permanently: %s", effect, replay.body())
+	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, Fields{"note": processName()}, o)
+	var refused *Refused
+	if errors.As(err, &refused) && refused.Code == ErrResultNotRetained && refused.Facts["failed"] == "true" {
+		status, _ := strconv.Atoi(refused.Facts["status"])
+		return Done[T]{}, &FailedError{Key: name, Status: status}
+	}
+	if err != nil {
+		return Done[T]{}, named("once", err)
 	}
 	if replay != nil {
-		return Done{Result: replay.body(), Unconfirmed: replay.Unconfirmed}, nil
+		return replayedResult[T](name, replay)
 	}
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
@@ -76,7 +100,7 @@ func (c *Client) Once(
 		ctx, cancel := context.WithTimeout(ctx, c.timeout)
 		defer cancel()
 		if err := a.end(ctx, "fail", Fields{failure: true}); err != nil {
-			c.log.Warn("tenure: could not store that an attempt failed", "effect", effect, "error", err)
+			c.log.Warn("tenure: could not store that an attempt failed", "key", name, "error", err)
 		}
 	}()
 	result, err := work(working, a.Attempt)
@@ -84,13 +108,114 @@ func (c *Client) Once(
 		if !errors.Is(err, ErrUnknown) && working.Err() == nil {
 			failure = "retryable"
 		}
-		return Done{}, err
+		return Done[T]{}, err
 	}
+	media, body, decoded, err := encodeResult(result)
 	failure = ""
-	digest := sha256.Sum256([]byte(result))
-	content := Fields{}.set("body", []byte(result))
-	if err := a.complete(ctx, Fields{}, content, len(result), digest[:]); err != nil {
-		return Done{}, fmt.Errorf("tenure: %v was done, but this could not be stored: %w", effect, err)
+	var content Fields
+	if err != nil {
+		c.log.Warn("tenure: the work is done, but its result cannot be stored", "key", name, "error", err)
+	} else {
+		result, content = decoded, Fields{}.set("body", body)
+		if media != "" {
+			content["headers"] = []Fields{{"name": "Content-Type", "value": media}}
+		}
 	}
-	return Done{Result: result, Ran: true}, nil
+	digest := sha256.Sum256(body)
+	if err := a.complete(ctx, Fields{}, content, len(body), digest[:]); err != nil {
+		return Done[T]{}, fmt.Errorf("tenure: %s was done, but this could not be stored: %w", name, err)
+	}
+	return Done[T]{Result: result, Ran: true}, nil
+}
+
+func replayedResult[T any](name string, replay *replay) (Done[T], error) {
+	if replay.Failed {
+		return Done[T]{}, &FailedError{Key: name, Status: replay.Result.Status, Output: replay.body()}
+	}
+	media := ""
+	for _, header := range replay.Result.Headers {
+		if strings.EqualFold(header.Name, "Content-Type") {
+			media, _, _ = strings.Cut(header.Value, ";")
+		}
+	}
+	result, err := decodeResult[T](media, []byte(replay.body()))
+	if err != nil {
+		return Done[T]{}, fmt.Errorf("tenure: %s was done before, but its result is not a %v: %w",
+			name, reflect.TypeFor[T](), err)
+	}
+	return Done[T]{Result: result, Unconfirmed: replay.Unconfirmed}, nil
+}
+
+// The media types of results. Text has none.
+const mediaJSON, mediaBytes = "application/json", "application/octet-stream"
+
+// encodeResult returns the stored form of a result, and the value that later callers get from it.
+func encodeResult[T any](result T) (media string, body []byte, decoded T, err error) {
+	switch result := any(result).(type) {
+	case string:
+		if body = []byte(result); !utf8.Valid(body) {
+			media = mediaBytes
+		}
+	case []byte:
+		media, body = mediaBytes, result
+	default:
+		if media = mediaJSON; hasOnlyUnexportedFields(reflect.ValueOf(result)) {
+			err = fmt.Errorf("%T has no exported fields", result)
+		} else {
+			body, err = json.Marshal(result)
+		}
+	}
+	if err == nil && len(body) > resultMax {
+		err = fmt.Errorf("it has %d bytes, and the limit is %d", len(body), resultMax)
+	}
+	if err == nil {
+		decoded, err = decodeResult[T](media, body)
+	}
+	if err == nil && media == mediaJSON {
+		// For example, an int64 in an `any` comes back as a float64, without its last digits.
+		again, _ := json.Marshal(decoded)
+		before, _ := canonical(body)
+		if after, _ := canonical(again); after != before {
+			err = fmt.Errorf("a %T changes when it is decoded from JSON", result)
+		}
+	}
+	return media, body, decoded, err
+}
+
+// hasOnlyUnexportedFields reports whether JSON would reduce a value with content to {}.
+func hasOnlyUnexportedFields(value reflect.Value) bool {
+	if value = reflect.Indirect(value); value.Kind() != reflect.Struct || value.IsZero() {
+		return false
+	}
+	pointer := reflect.PointerTo(value.Type())
+	_, isJSON := pointer.MethodByName("MarshalJSON")
+	_, isText := pointer.MethodByName("MarshalText")
+	return !isJSON && !isText &&
+		!slices.ContainsFunc(reflect.VisibleFields(value.Type()), reflect.StructField.IsExported)
+}
+
+// decodeResult reads a stored result. A type that cannot hold text reads it as JSON, so that it
+// works with the output of a command, or with a result that an operator has entered.
+func decodeResult[T any](media string, body []byte) (result T, err error) {
+	switch target := any(&result).(type) {
+	case *string:
+		if media != mediaJSON || json.Unmarshal(body, target) != nil {
+			*target = string(body)
+		}
+		return result, nil
+	case *[]byte:
+		*target = body
+		return result, nil
+	case *any:
+		if media != mediaJSON {
+			if *target = body; media != mediaBytes && utf8.Valid(body) {
+				*target = string(body)
+			}
+			return result, nil
+		}
+	}
+	if len(body) > 0 {
+		err = json.Unmarshal(body, &result)
+	}
+	return result, err
 }

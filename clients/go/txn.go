@@ -1,6 +1,10 @@
 package tenure
 
-import "context"
+import (
+	"context"
+	"reflect"
+	"time"
+)
 
 // Txn is a transaction: conditions and changes that are applied in one step, or not at all.
 //
@@ -114,8 +118,23 @@ func OpAck(job *Job) Op {
 	return Op{"job_ack": Fields{"receipts": []Fields{{"id": job.ID, "token": job.Token}}}}
 }
 
-// OpOnce makes changes once: the first transaction with this effect makes them, and later ones skip
-// them. The rest of the transaction is carried out in any case.
-func OpOnce(effect Effect, changes ...Op) Op {
-	return Op{"once": Fields{"record": Fields{"key": effect}, "ops": list(changes)}}
+// OpOnce makes changes once: the first transaction with this key makes them, and for 30 days later
+// ones skip them. The rest of the transaction is carried out in any case.
+func OpOnce(key Key, changes ...Op) Op { return opOnce(Fields{"key": checkedKey{key}}, changes) }
+
+// OpOnceFor is OpOnce with another retention.
+func OpOnceFor(retention Retention, key Key, changes ...Op) Op {
+	return opOnce(Fields{"key": checkedKey{key}, "retention_ms": time.Duration(retention).Milliseconds()}, changes)
+}
+
+func opOnce(record Fields, changes []Op) Op {
+	return Op{"once": Fields{"record": record, "ops": list(changes)}}
+}
+
+// checkedKey makes Commit fail if the key is invalid.
+type checkedKey struct{ key Key }
+
+func (c checkedKey) MarshalText() ([]byte, error) {
+	text, err := keyText(reflect.ValueOf(c.key))
+	return []byte(text), err
 }

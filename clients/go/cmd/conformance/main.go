@@ -28,15 +28,16 @@ type line struct {
 	On   string // the name of what an earlier call has created
 	Args struct {
 		Name, Key, Value, Queue, Pool, Session string
-		Result, Caller, Default, File          string
-		Body                                   any
+		Caller, Default, File                  string
+		Retention                              ms `json:"retention_ms"`
+		Body, Result                           any
 		TTL                                    ms `json:"ttl_ms"`
 		Wait                                   ms `json:"wait_ms"`
 		Work                                   ms `json:"work_ms"`
 		Timeout                                ms `json:"timeout_ms"`
 		Visibility                             ms `json:"visibility_ms"`
 		By                                     int64
-		Status, Size, Amount                   int
+		Status, Size, Amount, Repeat           int
 		Fail, Unknown                          bool
 		OnDeath                                string `json:"on_death"`
 		If, Put                                []struct {
@@ -102,6 +103,7 @@ func (d *driver) run(l line) {
 
 func errorOf(err error) answer {
 	var refused *tenure.Refused
+	var failed *tenure.FailedError
 	kinds := []struct {
 		is   error
 		kind string
@@ -114,6 +116,8 @@ func errorOf(err error) answer {
 	switch {
 	case errors.As(err, &refused):
 		return answer{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
+	case errors.As(err, &failed):
+		return answer{"kind": "failed", "status": failed.Status, "output": failed.Output}
 	case errors.Is(err, errUnsupported):
 		return answer{"kind": "unsupported"}
 	default:
@@ -222,18 +226,20 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			if a.Unknown {
 				return "", tenure.ErrUnknown
 			}
-			return a.Result, nil
+			return strings.Repeat(text(a.Result), max(a.Repeat, 1)), nil
 		}
 		options := []tenure.OnceOption{tenure.TTL(a.TTL.duration())}
 		if a.OnDeath != "" {
 			options = append(options, tenure.OnDeath(strings.ToUpper(a.OnDeath)))
 		}
-		effect := tenure.Effect{}
-		for field := range strings.SplitSeq(a.Key, ",") {
-			name, value, _ := strings.Cut(field, "=")
-			effect[name] = value
+		if a.Retention > 0 {
+			options = append(options, tenure.Retention(a.Retention.duration()))
 		}
-		done, err := c.Once(ctx, effect, work, options...)
+		done, err := c.Once(ctx, a.Key, work, options...)
+		return answer{"result": done.Result, "ran": done.Ran, "unconfirmed": done.Unconfirmed}, err
+	case "once.json":
+		work := func(context.Context, tenure.Attempt) (any, error) { return a.Result, nil }
+		done, err := tenure.OnceJSON(ctx, c, a.Key, work)
 		return answer{"result": done.Result, "ran": done.Ran}, err
 	case "idempotent":
 		return d.idempotent(l)

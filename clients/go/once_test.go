@@ -1,0 +1,156 @@
+package tenure
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"reflect"
+	"strings"
+	"testing"
+	"time"
+)
+
+func returning[T any](result T) func(context.Context, Attempt) (T, error) {
+	return func(context.Context, Attempt) (T, error) { return result, nil }
+}
+
+type uuid [16]byte
+
+func TestKeysAreTextIntegersOrUUIDs(t *testing.T) {
+	type userID int32
+	id := uuid{0x8f, 0x14, 15: 0x60}
+	for text, key := range map[string]Key{
+		"order-7": "order-7", "-7": -7, "7": userID(7), "8": 8.0, "18446744073709551615": uint64(math.MaxUint64),
+		"8f140000-0000-0000-0000-000000000060":           id,
+		"a=8f140000-0000-0000-0000-000000000060,user=42": Effect{"user": 42, "a": id},
+		"code=abc%3D": map[string]string{"code": "abc="},
+	} {
+		if got, err := KeyText(key); got != text {
+			t.Errorf("%v is %q, %v", key, got, err)
+		}
+	}
+}
+
+func TestKeysMadeByMistakeAreRefusedBeforeAnyRequest(t *testing.T) {
+	var shared struct {
+		Keys []struct {
+			Key   string
+			Valid bool
+		} `json:"once_keys"`
+	}
+	readExamples(t, &shared)
+	for _, one := range shared.Keys {
+		if _, err := KeyText(one.Key); (err == nil) != one.Valid {
+			t.Errorf("%q: %v", one.Key, err)
+		}
+	}
+	client, id := unreachable(t), new(int)
+	for _, key := range []Key{nil, id, struct{ ID int }{7}, []string{"a"}, 0.5, math.NaN(), true, uuid{}, Effect{},
+		map[string]bool{"a": true}, time.Now(), fmt.Sprint("user-", id), fmt.Sprint("user-", nil)} {
+		for _, key := range []Key{key, Effect{"type": "welcome", "user": key}} {
+			_, err := client.Once(t.Context(), key, returning(""))
+			wants(t, err, ErrInvalid)
+		}
+	}
+}
+
+// twice returns the outcomes of the first and of a later caller.
+func twice[T any](t *testing.T, key string, result T) (first, later Done[T], err error) {
+	t.Helper()
+	client := connect(t)
+	first, err = OnceJSON(t.Context(), client, "typed/"+key, returning(result))
+	check(t, err)
+	later, err = OnceJSON(t.Context(), client, "typed/"+key, returning(result))
+	if !first.Ran || later.Ran {
+		t.Fatal(key, first.Ran, later.Ran)
+	}
+	return first, later, err
+}
+
+func keeps[T any](t *testing.T, key string, result T) {
+	t.Helper()
+	first, later, err := twice(t, key, result)
+	if err != nil || !reflect.DeepEqual(first.Result, result) || !reflect.DeepEqual(later.Result, result) {
+		t.Errorf("%s: %#v, then %#v, %v", key, first, later, err)
+	}
+}
+
+func TestAResultKeepsItsType(t *testing.T) {
+	t.Parallel()
+	type receipt struct {
+		ID   int64
+		Paid time.Time
+	}
+	keeps(t, "struct", receipt{math.MaxInt64, time.Unix(7, 0).UTC()})
+	keeps(t, "time", time.Unix(7, 0).UTC())
+	keeps(t, "pointer", (*receipt)(nil))
+	keeps(t, "nothing", struct{}{})
+	keeps(t, "bytes", []byte("42"))
+	keeps(t, "binary", "\xff")
+	for i, value := range []any{"42", 42.0, "", nil, []byte("42"), map[string]any{"a": []any{true}}} {
+		keeps(t, fmt.Sprint(i), value)
+	}
+	if first, later, _ := twice[any](t, "decoded", 7); first.Result != 7.0 || later.Result != 7.0 {
+		t.Error(first, later)
+	}
+	_, err := OnceJSON(t.Context(), connect(t), "typed/struct", returning(7))
+	if err == nil || !strings.Contains(err.Error(), "was done before") {
+		t.Error(err)
+	}
+}
+
+func TestAResultThatJSONWouldLoseIsNotStored(t *testing.T) {
+	t.Parallel()
+	for i, value := range []any{math.Inf(1), make(chan int), int64(math.MaxInt64), struct{ id int }{7}, errors.New("x")} {
+		first, _, err := twice(t, fmt.Sprint("lost-", i), value)
+		if first.Result != value || !errors.Is(err, ErrResultNotRetained) {
+			t.Error(value, first, err)
+		}
+	}
+}
+
+func TestAStoredFailureIsAnError(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	for output, kept := range map[string]string{"no such table": "no such table", strings.Repeat("x", resultMax+1): ""} {
+		key := fmt.Sprint("failed-", len(output))
+		a, _, err := client.begin(t.Context(), t.Context(), Fields{"key": key}, nil, options{ttl: time.Hour, onDeath: Ask})
+		check(t, err)
+		check(t, a.end(t.Context(), "fail", Fields{"final": Fields{"status": 3, "body": output}}))
+		_, err = client.Once(t.Context(), key, returning("done"))
+		var failed *FailedError
+		if !errors.As(err, &failed) || *failed != (FailedError{key, 3, kept}) {
+			t.Error(err)
+		}
+	}
+}
+
+func TestALongerRetentionExtendsARecord(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	days := func(key string) int64 {
+		var reply struct {
+			Record struct {
+				Left int64 `json:"left_ms,string"`
+			}
+		}
+		check(t, client.Read(t.Context(), "idempotency:get", Fields{"key": key}, &reply))
+		return int64(millis(reply.Record.Left).Round(24*time.Hour) / (24 * time.Hour))
+	}
+	for _, c := range []struct {
+		options []OnceOption
+		days    int64
+	}{{[]OnceOption{Retention(48 * time.Hour)}, 2}, {nil, 2}, {[]OnceOption{RetainForever}, 36525}} {
+		_, err := client.Once(t.Context(), "retained", returning(""), c.options...)
+		if err != nil || days("retained") != c.days {
+			t.Error(c, err, days("retained"))
+		}
+	}
+	_, err := client.Txn().Then(OpOnceFor(RetainForever, "retained-op", OpPut("retained", "1"))).Commit(t.Context())
+	if err != nil || days("retained-op") != 36525 {
+		t.Error(err)
+	}
+	_, err = client.Once(t.Context(), "retained", returning(""), Retention(30))
+	wants(t, err, ErrInvalid)
+}
