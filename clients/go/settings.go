@@ -180,7 +180,8 @@ func (s *Settings[T]) listen(ctx context.Context, endpoint string, resume *strin
 	}
 }
 
-// store replaces the file in one step, so a crash leaves either the old file or the new one.
+// store replaces the file in one step, so a crash leaves either the old file or the new one. The
+// file keeps its mode and owner, and a symbolic link to it stays a link.
 func (s *Settings[T]) store() error {
 	if s.file == "" {
 		return nil
@@ -189,17 +190,24 @@ func (s *Settings[T]) store() error {
 	if err != nil {
 		return err
 	}
-	file, err := os.CreateTemp(filepath.Dir(s.file), filepath.Base(s.file)+".*.tmp")
+	path := s.file
+	if target, err := filepath.EvalSymlinks(path); err == nil {
+		path = target
+	}
+	file, err := os.CreateTemp(filepath.Dir(path), filepath.Base(path)+".*.tmp")
 	if err != nil {
 		return err
 	}
 	defer os.Remove(file.Name())
-	_, err = file.Write(append(text, '\n'))
-	err = errors.Join(err, file.Sync(), file.Close())
-	if err != nil {
+	if old, missing := os.Stat(path); missing == nil {
+		copyOwner(file, old)
+		err = file.Chmod(old.Mode())
+	}
+	_, unwritten := file.Write(append(text, '\n'))
+	if err := errors.Join(err, unwritten, file.Sync(), file.Close()); err != nil {
 		return err
 	}
-	return os.Rename(file.Name(), s.file)
+	return os.Rename(file.Name(), path)
 }
 
 // load reads the last known version. It ignores a file that is truncated or belongs to another key.

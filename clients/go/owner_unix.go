@@ -1,0 +1,15 @@
+//go:build unix
+
+package tenure
+
+import (
+	"os"
+	"syscall"
+)
+
+// copyOwner gives a file the owner and the group of another one, as far as this process may.
+func copyOwner(to *os.File, from os.FileInfo) {
+	if owner, ok := from.Sys().(*syscall.Stat_t); ok && to.Chown(int(owner.Uid), int(owner.Gid)) != nil {
+		to.Chown(-1, int(owner.Gid))
+	}
+}
