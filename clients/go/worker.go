@@ -5,8 +5,12 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"path/filepath"
+	"runtime"
 	"runtime/debug"
+	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -23,6 +27,7 @@ const (
 //   - While the handler runs, no other worker gets the job.
 //   - When its context ends, Run takes no new jobs, and finishes the running ones.
 //   - The outcome of a job is sent again and again until a server answers.
+//   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
 // If a worker dies, its job is delivered again, so a handler may run twice for one job. Use Once or
 // OpOnce for effects that must not happen twice.
@@ -33,6 +38,9 @@ type Worker struct {
 	concurrency int
 	visibility  time.Duration
 	grace       time.Duration
+	onError     func(error, *Job)
+
+	isCutOff atomic.Bool // no server can be reached, and this was logged
 }
 
 // WorkerOption is a setting of a Worker.
@@ -51,6 +59,27 @@ func Visibility(visibility time.Duration) WorkerOption {
 // Then their own context ends, and jobs that do not succeed are returned to the queue without
 // losing an attempt.
 func Grace(grace time.Duration) WorkerOption { return func(w *Worker) { w.grace = grace } }
+
+// OnError calls report for each error of the handler, for example to send it to an error tracker.
+// After a panic, the error is a *PanicError. A panic of report is only logged.
+func OnError(report func(err error, job *Job)) WorkerOption {
+	return func(w *Worker) { w.onError = report }
+}
+
+// PanicError is a panic of a handler.
+type PanicError struct {
+	Value any    // the argument of panic
+	Stack string // of the goroutine that panicked
+	where string
+}
+
+func (p *PanicError) Error() string { return fmt.Sprintf("panic%s: %v", p.where, p.Value) }
+
+// Unwrap returns the value of the panic, if that is an error.
+func (p *PanicError) Unwrap() error {
+	err, _ := p.Value.(error)
+	return err
+}
 
 // Worker creates a worker, which Run starts.
 //
@@ -133,12 +162,22 @@ func (w *Worker) Run(ctx context.Context) error {
 
 func (w *Worker) loop(ctx, over context.Context) error {
 	receiver := fmt.Sprintf("%x", draw())
+	failures := 0
 	for ctx.Err() == nil {
 		jobs, err := w.receive(ctx, receiver)
 		if neverPasses(err) {
 			return err
 		}
-		if err != nil {
+		if err == nil {
+			failures = 0
+			if w.isCutOff.CompareAndSwap(true, false) {
+				w.client.log.Info("tenure: the worker can receive jobs again", "queue", w.queue)
+			}
+		} else if failures++; failures%len(w.client.endpoints) == 0 && ctx.Err() == nil { // all were tried
+			if w.isCutOff.CompareAndSwap(false, true) {
+				w.client.log.Warn("tenure: the worker cannot receive jobs from any server, and keeps trying",
+					"queue", w.queue, "error", err)
+			}
 			select {
 			case <-ctx.Done():
 			case <-time.After(pauseMax):
@@ -211,6 +250,9 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 func (w *Worker) ask(ctx context.Context, receiver string) ([]*Job, error) {
 	body := Fields{"queues": []string{w.queue}, "receiver": receiver, "worker": processName(),
 		"wait_ms": receiveWait.Milliseconds()}
+	if w.isCutOff.Load() { // an immediate reply shows that the outage is over
+		delete(body, "wait_ms")
+	}
 	if w.visibility > 0 {
 		body["visibility_ms"] = w.visibility.Milliseconds()
 	}
@@ -237,37 +279,74 @@ func (w *Worker) attend(ctx, over context.Context, job *Job) {
 	defer settled()
 	go job.beat(beating, stop)
 
-	err := w.run(working, job)
+	err := recovering(func() error { return w.handle(working, job) })
+	isInterrupted := working.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, context.Cause(working)))
+	if err != nil && !errors.Is(err, ErrNotNow) && !isInterrupted {
+		w.report(err, job)
+	}
 	// A decision of the handler counts even if the worker is stopping. The server checks by the
 	// token whether another worker has the job.
 	var decided verdict
 	isVerdict := errors.As(err, &decided) || errors.Is(err, ErrNotNow)
 	if stopped := context.Cause(working); err != nil && stopped != nil && !isVerdict {
 		if errors.Is(stopped, ErrLost) {
-			return // another worker may have the job
+			w.client.log.Warn("tenure: a job was lost while it ran, and may run again",
+				"queue", w.queue, "job", job.ID, "error", stopped)
+			return
 		}
 		err = stopped
 	}
 	w.settle(ctx, job, err)
 }
 
-// run runs the handler. A panic is a failed attempt, and does not end the other jobs. The handler
-// has its own goroutine, because it may end that with runtime.Goexit, as tests do.
-func (w *Worker) run(ctx context.Context, job *Job) error {
+// report logs an error of the handler, and passes it to the hook.
+func (w *Worker) report(err error, job *Job) {
+	log := func(message string, err error) {
+		details := []any{"queue", w.queue, "job", job.ID, "attempt", job.Attempt, "error", err}
+		var panicked *PanicError
+		if errors.As(err, &panicked) {
+			details = append(details, "stack", panicked.Stack)
+		}
+		w.client.log.Error(message, details...)
+	}
+	log("tenure: the handler of a job failed", err)
+	if w.onError == nil {
+		return
+	}
+	if err := recovering(func() error { w.onError(err, job); return nil }); err != nil {
+		log("tenure: the OnError hook failed", err)
+	}
+}
+
+// recovering returns a panic as an error, so that it does not end the other jobs. The function has
+// its own goroutine, because it may end that with runtime.Goexit, as tests do.
+func recovering(run func() error) error {
 	ended := make(chan error)
 	go func() {
-		err := errors.New("the handler has ended its goroutine")
+		err := errors.New("the function has ended its goroutine")
 		defer func() {
-			if panicked := recover(); panicked != nil {
-				w.client.log.Error("tenure: the handler of a job panicked",
-					"queue", w.queue, "job", job.ID, "panic", panicked, "stack", string(debug.Stack()))
-				err = fmt.Errorf("panic: %v", panicked)
+			if value := recover(); value != nil {
+				err = &PanicError{Value: value, Stack: string(debug.Stack()), where: panicLocation()}
 			}
 			ended <- err
 		}()
-		err = w.handle(ctx, job)
+		err = run()
 	}()
 	return <-ended
+}
+
+// panicLocation returns the line that has panicked. Its caller must be a deferred function.
+func panicLocation() string {
+	var callers [16]uintptr
+	frames := runtime.CallersFrames(callers[:runtime.Callers(3, callers[:])])
+	for more := true; more; {
+		var frame runtime.Frame
+		frame, more = frames.Next()
+		if !strings.HasPrefix(frame.Function, "runtime.") && !strings.HasPrefix(frame.Function, "internal/") {
+			return fmt.Sprintf(" at %s:%d", filepath.Base(frame.File), frame.Line)
+		}
+	}
+	return ""
 }
 
 // settle sends the outcome of a job until a server answers. When the worker is stopping, it tries

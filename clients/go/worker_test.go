@@ -3,6 +3,8 @@ package tenure
 import (
 	"context"
 	"errors"
+	"log/slog"
+	"net"
 	"runtime"
 	"slices"
 	"strings"
@@ -10,6 +12,8 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"tenure/internal/member"
 )
 
 // started runs a worker until the test or stop ends it.
@@ -230,4 +234,114 @@ func TestJobsOfAGroupKeepTheirOrder(t *testing.T) {
 		defer mu.Unlock()
 		return slices.Equal(order, []string{"a", "b", "c"})
 	})
+}
+
+// logBuffer is the log of a client.
+type logBuffer struct {
+	mu   sync.Mutex
+	text strings.Builder
+}
+
+func logOf(client *Client) *logBuffer {
+	log := new(logBuffer)
+	client.log = slog.New(slog.NewTextHandler(log, nil))
+	return log
+}
+
+func (l *logBuffer) Write(line []byte) (int, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.text.Write(line)
+}
+
+func (l *logBuffer) count(part string) int {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return strings.Count(l.text.String(), part)
+}
+
+func addressOf(order map[string]*string) string { return *order["customer"] }
+
+func TestErrorsAndPanicsOfAHandlerAreLoggedAndReported(t *testing.T) {
+	t.Parallel()
+	client, noRoute := connect(t), errors.New("no route")
+	log, reports := logOf(client), make(chan error, 10)
+	settings := Fields{"max_attempts": 1}
+	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "bugs", "settings": settings}, nil))
+	started(t, client.Worker("bugs", func(_ context.Context, job *Job) error {
+		if string(job.Payload) == "panic" {
+			addressOf(nil)
+		}
+		return noRoute
+	}, OnError(func(err error, _ *Job) {
+		reports <- err
+		panic("the tracker is down")
+	})))
+	fail := func(payload string) error {
+		id, err := client.Enqueue(t.Context(), "bugs", []byte(payload))
+		check(t, err)
+		eventually(t, "it is dead", func() bool { state, _ := job(t, client, id); return state == "dead" })
+		return <-reports
+	}
+	wants(t, fail("error"), noRoute)
+	var panicked *PanicError
+	if err := fail("panic"); !errors.As(err, &panicked) || !strings.HasPrefix(err.Error(), "panic at worker_test.go:") {
+		t.Error(err)
+	}
+	if log.count("no route") != 1 || log.count("tenure.addressOf") != 1 || log.count("the tracker is down") != 2 {
+		t.Error(log.text.String())
+	}
+}
+
+func TestAWorkerLogsAnOutageOnceAndItsEnd(t *testing.T) {
+	t.Parallel()
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	check(t, err)
+	t.Cleanup(func() { listener.Close() }) // after the worker has stopped
+	const concurrency = 2
+	var tries atomic.Int32
+	go func() {
+		for {
+			conn, err := listener.Accept()
+			if err != nil {
+				return
+			}
+			if tries.Add(1) <= 2*concurrency {
+				conn.Close()
+			} else {
+				go new(proxy).serve(conn)
+			}
+		}
+	}()
+	client := connect(t, listener.Addr().String())
+	log := logOf(client)
+	started(t, client.Worker("outage", func(context.Context, *Job) error { return nil }, Concurrency(concurrency)))
+	eventually(t, "it is back", func() bool { return log.count("can receive jobs again") > 0 })
+	if log.count("cannot receive jobs") != 1 || log.count(listener.Addr().String()) == 0 {
+		t.Error(log.text.String())
+	}
+}
+
+func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
+	t.Parallel()
+	client := connect(t)
+	id, err := client.Enqueue(t.Context(), "late", []byte("a"))
+	check(t, err)
+	expired, expire := context.WithTimeout(t.Context(), member.Timeout)
+	defer expire()
+	running := make(chan bool, 1)
+	started(t, client.Worker("late", func(_ context.Context, job *Job) error {
+		job.mu.Lock() // the heartbeats stop, as in a frozen process
+		defer job.mu.Unlock()
+		running <- true
+		<-expired.Done()
+		return nil
+	}, Visibility(time.Second)))
+	<-running
+	eventually(t, "the visibility ends", func() bool { state, _ := job(t, client, id); return state != "leased" })
+	expire()
+	eventually(t, "it is done", func() bool { state, _ := job(t, client, id); return state == "done" })
+	if _, attempt := job(t, client, id); attempt != 1 {
+		t.Fatal(attempt, "attempts")
+	}
 }
