@@ -62,7 +62,11 @@ type request struct {
 // do retries a call until it has an answer, at one endpoint after the other. An answer is final,
 // unless the member has no majority: another one may have it.
 func (c *Client) do(ctx context.Context, r request, reply any) error {
-	text, err := c.encode(r.call, r.body, r.id)
+	c, body, err := c.redirect(r.call, r.body)
+	if err != nil {
+		return err
+	}
+	text, err := c.encode(r.call, body, r.id)
 	if err != nil {
 		return invalid("%s: %v", r.call, cmp.Or(errors.Unwrap(err), err))
 	}
@@ -139,6 +143,10 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 func (c *Client) once(
 	ctx context.Context, timeout time.Duration, over *http.Transport, call string, body Fields, reply any,
 ) error {
+	c, body, err := c.redirect(call, body)
+	if err != nil {
+		return err
+	}
 	text, err := c.encode(call, body, nil)
 	if err != nil {
 		return err

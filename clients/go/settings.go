@@ -123,8 +123,8 @@ func decode[T any](version configVersion) (value T, err error) {
 func (s *Settings[T]) follow(ctx context.Context) {
 	resume, at := "", int(s.client.answered.Load())
 	for ctx.Err() == nil {
-		if err := s.listen(ctx, s.client.endpoints[at], &resume); err != nil {
-			at = (at + 1) % len(s.client.endpoints)
+		if err := s.listen(ctx, at, &resume); err != nil {
+			at++
 		}
 		select {
 		case <-ctx.Done():
@@ -133,16 +133,21 @@ func (s *Settings[T]) follow(ctx context.Context) {
 	}
 }
 
-func (s *Settings[T]) listen(ctx context.Context, endpoint string, resume *string) error {
+func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error {
+	client, fields, err := s.client.redirect("configs:watch", Fields{"key": s.key, "resume": *resume})
+	if err != nil {
+		return err
+	}
+	endpoint := client.endpoints[at%len(client.endpoints)]
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
 	silence := time.AfterFunc(silenceMax, cancel)
 	defer silence.Stop()
-	body, err := s.client.encode("configs:watch", Fields{"key": s.key, "resume": *resume}, nil)
+	body, err := client.encode("configs:watch", fields, nil)
 	if err != nil {
 		return err
 	}
-	answer, err := s.client.open(ctx, s.client.waits, endpoint, "configs:watch", body)
+	answer, err := client.open(ctx, client.waits, endpoint, "configs:watch", body)
 	if err != nil {
 		return err
 	}

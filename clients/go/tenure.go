@@ -34,6 +34,8 @@ import (
 	"sync/atomic"
 	"time"
 	"unicode"
+
+	"tenure/internal/devserver"
 )
 
 // Options configure a client. Empty fields are read from the environment.
@@ -67,6 +69,10 @@ type Client struct {
 	timeout   time.Duration
 	log       *slog.Logger
 
+	// For tenuretest: the program has given no endpoints, and perhaps a namespace.
+	isDefault      bool
+	givenNamespace string
+
 	// Separate connections, so that waits and other calls do not delay renewals.
 	calls, waits, renewals *http.Transport
 	batchers               map[string]*batcher // by endpoint
@@ -78,6 +84,7 @@ type Client struct {
 
 // New creates a client. It connects when it is first used.
 func New(options Options) (*Client, error) {
+	given := options
 	if err := fromEnvironment(&options); err != nil {
 		return nil, err
 	}
@@ -96,7 +103,9 @@ func New(options Options) (*Client, error) {
 		waitIDs:   numbers{max: waitsMax},
 		waitTry:   10 * time.Second,
 
-		partingTime: partingTime,
+		partingTime:    partingTime,
+		isDefault:      len(given.Endpoints) == 0,
+		givenNamespace: given.Namespace,
 	}
 	for _, text := range options.Endpoints {
 		if strings.TrimSpace(text) == "" {
@@ -145,6 +154,22 @@ func (c *Client) Close() {
 	for _, b := range c.batchers {
 		b.closeIdle()
 	}
+}
+
+// redirect returns the client that sends a call, and the body of the call. These are the given
+// ones, except while a test has a server of package tenuretest.
+func (c *Client) redirect(call string, body Fields) (*Client, Fields, error) {
+	target := devserver.Default.Load()
+	if target == nil || !c.isDefault {
+		return c, body, nil
+	}
+	if target.Client == nil {
+		return nil, nil, invalid("parallel tests have no default server: use the Client or the Endpoint of tenuretest.Start")
+	}
+	if c.givenNamespace != "" && !isOfAll(call) {
+		body = Fields{"namespace": c.givenNamespace}.with(body)
+	}
+	return target.Client.(*Client), body, nil
 }
 
 func fromEnvironment(o *Options) error {

@@ -2,58 +2,26 @@
 package member
 
 import (
-	"bufio"
 	"errors"
 	"fmt"
-	"io"
 	"os"
-	"os/exec"
-	"regexp"
 	"runtime"
 	"syscall"
 	"time"
+
+	"tenure/internal/devserver"
 )
 
 // Timeout is the limit of every wait in the tests. It only ends a test that hangs.
 const Timeout = time.Minute
 
-var serving = regexp.MustCompile(`serving on (\S+) at revision`)
-
-// Start starts a server with an empty folder and these flags, and returns when it serves.
+// Start starts an empty server with these flags, and returns when it serves.
 func Start(flags ...string) (address string, stop func(), err error) {
 	binary := os.Getenv("TENURE")
 	if binary == "" {
 		return "", nil, errors.New("set TENURE to the binary of the server, such as target/release/tenure")
 	}
-	folder, err := os.MkdirTemp("", "tenure-go-")
-	if err != nil {
-		return "", nil, err
-	}
-	server := exec.Command(binary, append([]string{"serve", "--data-dir", folder, "--listen", "127.0.0.1:0"}, flags...)...)
-	server.SysProcAttr = endsWithTest()
-	log, err := server.StderrPipe()
-	if err == nil {
-		err = server.Start()
-	}
-	if err != nil {
-		os.RemoveAll(folder)
-		return "", nil, err
-	}
-	stop = func() {
-		server.Process.Kill()
-		server.Wait()
-		os.RemoveAll(folder)
-	}
-	defer time.AfterFunc(Timeout, func() { server.Process.Kill() }).Stop()
-	text := ""
-	for lines := bufio.NewScanner(log); lines.Scan(); text += lines.Text() + "\n" {
-		if found := serving.FindStringSubmatch(lines.Text()); found != nil {
-			go io.Copy(io.Discard, log)
-			return found[1], stop, nil
-		}
-	}
-	stop()
-	return "", nil, errors.New("the server did not start:\n" + text)
+	return devserver.Start(binary, flags...)
 }
 
 // Reserve returns a loopback address that refuses connections until a server listens on it. On

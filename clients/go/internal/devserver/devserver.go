@@ -1,0 +1,64 @@
+// Package devserver starts servers for tests, and connects package tenuretest with the client.
+package devserver
+
+import (
+	"bufio"
+	"bytes"
+	"fmt"
+	"os"
+	"os/exec"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"time"
+)
+
+// timeout only ends a server that hangs.
+const timeout = time.Minute
+
+// Default is set while a test has a server. It receives the calls of all clients that have their
+// endpoints from the environment, even if they were created before the test.
+var Default atomic.Pointer[Target]
+
+// Target is where default clients send their calls.
+type Target struct {
+	Client any // a *tenure.Client; nil: tests run in parallel, so there is no default
+}
+
+// IsSetting reports whether an entry of the environment configures a server or a client.
+func IsSetting(entry string) bool {
+	return strings.HasPrefix(entry, "TENURE_") && !strings.HasPrefix(entry, "TENURE_BINARY=")
+}
+
+// Start starts an empty server, and returns when it is ready. It ends with this process at the
+// latest, because its input is closed then.
+func Start(binary string, flags ...string) (address string, stop func(), err error) {
+	server := exec.Command(binary, append([]string{"serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"}, flags...)...)
+	server.Env = slices.DeleteFunc(os.Environ(), IsSetting)
+	var log bytes.Buffer
+	server.Stderr = &log
+	input, err := server.StdinPipe()
+	if err != nil {
+		return "", nil, err
+	}
+	output, err := server.StdoutPipe()
+	if err == nil {
+		err = server.Start()
+	}
+	if err != nil {
+		return "", nil, fmt.Errorf("%w: put the program tenure on PATH, or set TENURE_BINARY to its path", err)
+	}
+	watchdog := func() *time.Timer { return time.AfterFunc(timeout, func() { server.Process.Kill() }) }
+	stop = func() {
+		defer watchdog().Stop()
+		input.Close()
+		server.Wait()
+	}
+	defer watchdog().Stop()
+	line, err := bufio.NewReader(output).ReadString('\n')
+	if err != nil {
+		stop()
+		return "", nil, fmt.Errorf("%s serve --dev did not start (%v):\n%s", binary, server.ProcessState, &log)
+	}
+	return strings.TrimSpace(line), stop, nil
+}

@@ -1,0 +1,167 @@
+// Package tenuretest gives each test an empty Tenure server.
+//
+//	func TestCharge(t *testing.T) {
+//		server := tenuretest.Start(t)
+//		charge(server.Client, "order-7")
+//	}
+//
+// It runs the program that TENURE_BINARY names, or else tenure from PATH. example_test.go shows how
+// to test a retry, a crash and a lost lock.
+package tenuretest
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"tenure"
+	"tenure/internal/devserver"
+)
+
+// Server is the server of one test.
+type Server struct {
+	Endpoint string         // host:port
+	Client   *tenure.Client // connected to this server
+
+	t          testing.TB
+	isParallel bool
+}
+
+// Start starts an empty server, which stops when the test ends.
+//
+// During the test, the developer's TENURE_* variables are unset, and TENURE_ENDPOINTS names the
+// server. All clients without Options.Endpoints use it, even those that were created earlier, and
+// so do child processes.
+//
+// A parallel test calls t.Parallel first, and passes Client or Endpoint to its code. A process has
+// only one environment, so calls of other clients fail while such a test runs.
+func Start(t testing.TB) *Server {
+	t.Helper()
+	endpoint, stop, err := devserver.Start(cmp.Or(os.Getenv("TENURE_BINARY"), "tenure"))
+	if err != nil {
+		t.Fatal("tenuretest: ", err)
+	}
+	t.Cleanup(stop)
+	s := &Server{Endpoint: endpoint, t: t, isParallel: isParallel(t)}
+	running.update(func() {
+		running.servers = append(running.servers, s)
+		s.Client, err = tenure.New(tenure.Options{Endpoints: []string{endpoint}, Timeout: 30 * time.Second})
+	})
+	t.Cleanup(func() {
+		running.update(func() {
+			running.servers = slices.DeleteFunc(running.servers, func(other *Server) bool { return other == s })
+		})
+	})
+	s.check(err)
+	t.Cleanup(s.Client.Close)
+	return s
+}
+
+// isParallel relies on Setenv, which panics in parallel tests, and forbids a later t.Parallel.
+func isParallel(t testing.TB) (is bool) {
+	defer func() { is = recover() != nil }()
+	t.Setenv("TENURETEST", "1")
+	return false
+}
+
+var running registry
+
+// registry has the running servers. The newest one is the default.
+type registry struct {
+	mu      sync.Mutex
+	servers []*Server
+	saved   []string // the developer's settings
+}
+
+// update calls change without any settings in the environment, and then sets those that apply.
+func (r *registry) update(change func()) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	settings := slices.DeleteFunc(os.Environ(), func(entry string) bool { return !devserver.IsSetting(entry) })
+	if len(r.servers) == 0 {
+		r.saved = settings
+	}
+	// Without this variable, a child process would use a server on the default port.
+	os.Setenv("TENURE_ENDPOINTS", "parallel-tests-must-pass-their-endpoint.invalid:1")
+	for _, entry := range settings {
+		if name, _, _ := strings.Cut(entry, "="); name != "TENURE_ENDPOINTS" {
+			os.Unsetenv(name)
+		}
+	}
+	change()
+	if len(r.servers) == 0 {
+		devserver.Default.Store(nil)
+		os.Unsetenv("TENURE_ENDPOINTS")
+		for _, entry := range r.saved {
+			name, value, _ := strings.Cut(entry, "=")
+			os.Setenv(name, value)
+		}
+	} else if newest := r.servers[len(r.servers)-1]; newest.isParallel {
+		devserver.Default.Store(&devserver.Target{})
+	} else {
+		devserver.Default.Store(&devserver.Target{Client: newest.Client})
+		os.Setenv("TENURE_ENDPOINTS", newest.Endpoint)
+	}
+}
+
+// ExpireAttempt ends the running attempt for a key, as if its process had died. The key is that of
+// Once, or the Idempotency-Key of a request. Call it while the work runs.
+func (s *Server) ExpireAttempt(key tenure.Key) {
+	s.t.Helper()
+	text, isText := key.(string)
+	if !isText {
+		var err error
+		text, err = tenure.KeyText(key)
+		s.check(err)
+	}
+	type record struct{ Scope, Key, Attempt string }
+	var found struct {
+		Record  record
+		Records []record
+	}
+	ctx := context.Background()
+	// Only the server can match fields in another order.
+	if err := s.Client.Read(ctx, "idempotency:get", tenure.Fields{"key": text}, &found); !errors.Is(err, tenure.ErrNotFound) {
+		s.check(err)
+	}
+	s.check(s.Client.Read(ctx, "idempotency", tenure.Fields{"all_scopes": true, "state": "running", "limit": 1000}, &found))
+	attempts := slices.DeleteFunc(found.Records, func(r record) bool { return r.Key != cmp.Or(found.Record.Key, text) })
+	if len(attempts) == 0 {
+		s.t.Fatalf("tenuretest: no attempt is running for the key %q: call ExpireAttempt during the work", text)
+	}
+	for _, r := range attempts {
+		s.check(s.Client.Change(ctx, "idempotency:fail",
+			tenure.Fields{"scope": r.Scope, "key": r.Key, "attempt": r.Attempt, "unknown": true}, nil))
+	}
+}
+
+// RevokeLock takes a lock or a leadership from its holders. Writes with RequireLock fail at once.
+// The holder's Check and Context notice it with the next renewal, after at most a third of the TTL.
+func (s *Server) RevokeLock(name string) {
+	s.t.Helper()
+	var reply struct {
+		Lock struct{ Holders []struct{ Token string } }
+	}
+	ctx := context.Background()
+	s.check(s.Client.Read(ctx, "locks:get", tenure.Fields{"name": name}, &reply))
+	if len(reply.Lock.Holders) == 0 {
+		s.t.Fatalf("tenuretest: the lock %q is not held", name)
+	}
+	for _, holder := range slices.Compact(reply.Lock.Holders) {
+		s.check(s.Client.Change(ctx, "locks:force-release",
+			tenure.Fields{"name": name, "expected_token": holder.Token, "reason": "revoked by a test"}, nil))
+	}
+}
+
+func (s *Server) check(err error) {
+	s.t.Helper()
+	if err != nil {
+		s.t.Fatal("tenuretest: ", err)
+	}
+}

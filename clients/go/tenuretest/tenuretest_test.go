@@ -1,0 +1,93 @@
+package tenuretest
+
+import (
+	"cmp"
+	"errors"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"os/exec"
+	"strings"
+	"testing"
+
+	"tenure"
+)
+
+// early was created before any test, with the settings of the developer.
+var early *tenure.Client
+
+func TestMain(m *testing.M) {
+	os.Setenv("TENURE_BINARY", cmp.Or(os.Getenv("TENURE"), os.Getenv("TENURE_BINARY")))
+	os.Setenv("TENURE_ENDPOINTS", "https://production.invalid:2379")
+	os.Setenv("TENURE_USER", "root")
+	os.Setenv("TENURE_PASSWORD", "secret")
+	os.Setenv("TENURE_NAMESPACE", "shop")
+	early, _ = tenure.New(tenure.Options{})
+	os.Setenv("TENURE_CACERT", "/missing.pem")
+	os.Setenv("TENURE_DATA_DIR", "/dev/null/production")
+	os.Exit(m.Run())
+}
+
+func TestEachTestHasAnEmptyServerThatIsTheDefault(t *testing.T) {
+	for range 2 {
+		var endpoint string
+		t.Run("test", func(t *testing.T) {
+			s := Start(t)
+			endpoint = s.Endpoint
+			fresh, err := tenure.New(tenure.Options{})
+			s.check(err)
+			for i, client := range []*tenure.Client{early, fresh, s.Client} {
+				if count, err := client.Counter("calls").Add(t.Context(), 1); count != int64(i+1) {
+					t.Fatal(i, count, err)
+				}
+			}
+			settings := tenure.Follow(t.Context(), early, "limits", "")
+			changed := settings.Changed()
+			s.check(s.Client.Change(t.Context(), "configs:publish", tenure.Fields{"key": "limits", "content": "7"}, nil))
+			<-changed
+			s.check(exec.Command(os.Getenv("TENURE_BINARY"), "put", "child", "1").Run())
+			_, err = s.Client.Get(t.Context(), "child")
+			s.check(err)
+		})
+		if conn, err := net.Dial("tcp", endpoint); err == nil {
+			conn.Close()
+			t.Error("the server still runs")
+		}
+		if !strings.Contains(os.Getenv("TENURE_ENDPOINTS"), "production") || os.Getenv("TENURE_USER") != "root" {
+			t.Error("the environment was not restored")
+		}
+	}
+}
+
+func TestParallelTestsHaveTheirOwnServersAndNoDefault(t *testing.T) {
+	for range 3 {
+		t.Run("test", func(t *testing.T) {
+			t.Parallel()
+			if count, err := Start(t).Client.Counter("calls").Add(t.Context(), 1); count != 1 {
+				t.Error(count, err)
+			}
+			_, err := early.Put(t.Context(), "key", "value")
+			if !errors.Is(err, tenure.ErrInvalid) || strings.Contains(os.Getenv("TENURE_ENDPOINTS"), "production") {
+				t.Error(err, os.Getenv("TENURE_ENDPOINTS"))
+			}
+		})
+	}
+}
+
+func TestTheAttemptOfARequestCanBeExpired(t *testing.T) {
+	s, retry := Start(t), httptest.NewRecorder()
+	var pay http.Handler
+	send := func(w http.ResponseWriter) {
+		r := httptest.NewRequest("POST", "/pay", nil)
+		r.Header.Set("Idempotency-Key", "order-7")
+		pay.ServeHTTP(w, r)
+	}
+	pay = early.Idempotent(func(*http.Request) string { return "ann" })(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {
+		s.ExpireAttempt("order-7")
+		send(retry)
+	}))
+	if send(httptest.NewRecorder()); !strings.Contains(retry.Body.String(), "needs-reconcile") {
+		t.Fatal(retry.Body)
+	}
+}
