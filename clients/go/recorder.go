@@ -217,7 +217,7 @@ func packageOf(w http.ResponseWriter) string {
 // middleware can still replace the response, for example if its commit fails.
 //
 // net/http has no way to ask a writer about this, so its type decides: it stores bytes, and cannot
-// flush them. Compressing and logging writers fail one of these tests.
+// flush them. Writers that only compress or log rarely match both.
 func bufferAround(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
 	isInServer := r.Context().Value(http.ServerContextKey) != nil
 	for packageOf(w) != "net/http" {
