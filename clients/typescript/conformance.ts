@@ -93,10 +93,10 @@ async function put({ key, value }: Args, held: tenure.Held): Promise<object> {
   return { revision: await client.put(key, value, { requireLock: held }) };
 }
 
+const keys = client.idempotent({ caller: (request) => request.headers.caller });
 /** A route behind the middleware. The headers of the request determine its response. */
 const shop = http.createServer((request, response) => {
-  const { caller, status, "work-ms": workMs } = request.headers;
-  const keys = client.idempotent({ caller: () => String(caller) });
+  const { status, "work-ms": workMs } = request.headers;
   keys(request, response, async () => {
     await sleep(Number(workMs));
     response.writeHead(Number(status));

@@ -1,8 +1,9 @@
-// The rules by which requests are compared, and keys belong to callers. They are the same in all
-// clients: `docs/clients.md` explains them, and `tests/conformance/idempotency.json` has examples
-// with which every client and the gate are tested.
+// The rules by which requests are compared, keys belong to callers, and responses are stored. They
+// are the same in all clients: `docs/clients.md` explains them, and
+// `tests/conformance/idempotency.json` has the examples that test every client and the gate.
 
-import { createHash, randomBytes } from "node:crypto";
+import { createHash } from "node:crypto";
+import type { IncomingHttpHeaders } from "node:http";
 import { isIP } from "node:net";
 
 import type { Body } from "./calls.js";
@@ -20,6 +21,29 @@ const DEPTH_MAX = 100;
 const SCOPE_BYTES_MAX = 1024;
 const GUEST_KEY_MIN = 16;
 const GUESTS = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
+/** A path whose last segment is one of these is a login. */
+const LOGINS = ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
+/** Words in the URLs of login pages. Banks use `auth` in the URLs that continue a card payment. */
+const LOGIN_PAGE = /(?<![\w-])(log[_-]?in|wp-login|sign[_-]?in|oauth2?|openid-connect)(?![\w-])/i;
+/** With one of these headers, an application may do something else for the same request. */
+const OPERATIONS = ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
+/** After these, nothing was done, and a retry may succeed: the key is free. */
+const RELEASED = [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429];
+
+/** Headers that belong to one login, time, connection or trace. */
+export const NOT_STORED_HEADERS = [
+  ...["set-cookie", "date", "content-length", "connection", "keep-alive", "te", "trailer"],
+  ...["transfer-encoding", "upgrade", "proxy-authenticate", "proxy-authorization", "proxy-connection"],
+  ...["traceparent", "tracestate", "x-request-id", "x-correlation-id"],
+];
+
+/** The limits of the gate. Options change them. */
+export const DEFAULTS = {
+  max_body_bytes: 16 << 20,
+  wait_ms: 10_000,
+  retention_ms: 24 * 3_600_000,
+  key_retention_ms: 7 * 24 * 3_600_000,
+};
 
 // What programs with a bug send instead of a value.
 const MISSING_VALUES = ["undefined", "null", "nan"];
@@ -78,6 +102,38 @@ export function serviceOfHost(host: string): string | undefined {
   return isAddress ? undefined : name;
 }
 
+/** Logins always run, because a retry needs a new cookie, and their responses are secret. */
+export function isLogin(path: string): boolean {
+  const [last = "", before = ""] = decoded(path).toString().toLowerCase().split("/").filter(Boolean).reverse();
+  const name = last.split(".")[0] ?? "";
+  return LOGINS.includes(name) || (name === "token" && /(oauth2?|openid-connect)$/.test(before));
+}
+
+/** Whether a response redirects to a login page, which means that nothing was done. */
+export function leadsToLogin(status: number, location: string): boolean {
+  return status >= 300 && status < 400 && LOGIN_PAGE.test(location.split("?")[0] ?? "");
+}
+
+/** Whether a request has a CSRF token, in its form or in a header. */
+export function hasForgeryToken(headers: IncomingHttpHeaders, body: Buffer): boolean {
+  if (Object.keys(headers).some((name) => /csrf|xsrf|requestverificationtoken/.test(name))) return true;
+  if (!FORGERY_TOKENS.some((name) => body.includes(name))) return false;
+  const fields = partsOf(headers["content-type"] ?? "", body) ?? fieldsOf(body);
+  return fields.some(({ name }) => FORGERY_TOKENS.includes(name.toString()));
+}
+
+/** What a response does to its key. */
+export type Verdict = "store" | "release" | "unknown";
+
+/** `outcome` is the header `Idempotency-Outcome`. */
+export function verdictOf(status: number, outcome: unknown, hasForgeryToken: boolean): Verdict {
+  if (outcome === "final") return "store";
+  // If the token is too old, the page sends the same request again with a new one.
+  const mayBeStale = hasForgeryToken && (status === 400 || status === 422);
+  if (outcome === "retryable" || mayBeStale || RELEASED.includes(status)) return "release";
+  return status === 408 || status >= 500 ? "unknown" : "store";
+}
+
 /** The scope of a key: which service, caller, method and path it belongs to. */
 export function scopeOf(service: string, caller: string, method: string, path: string): string {
   const scope = [...[service, caller, method].map((part) => word(Buffer.from(part))), word(decoded(path))].join(" ");
@@ -111,22 +167,23 @@ function joined(parts: (string | Uint8Array)[]): Buffer {
 }
 
 /** A field of a form. A file also has a name. */
-export interface Field {
-  name: string | Buffer;
-  file?: string | Buffer | undefined;
-  value: string | Buffer;
+interface Field {
+  name: Buffer;
+  file?: Buffer;
+  value: Buffer;
 }
 
 /**
  * The SHA-256 of everything that a retry has in common with its first request. `target` is the path
- * with the query, and `content` is the body, or the result of its parser.
+ * with the query.
  */
-export function fingerprint(method: string, target: string, type: string, content: Buffer | Parsed): Body {
+export function fingerprint(method: string, target: string, headers: IncomingHttpHeaders, body: Buffer): Body {
   const [path = "", ...query] = target.split("?");
+  const type = headers["content-type"] ?? "";
   const kind = type.split(";")[0]?.trim().toLowerCase() ?? "";
-  const body = Buffer.isBuffer(content) ? contentOf(kind, type, content) : parsedContent(content);
-  const print = sha256(joined([method, word(decoded(path)), query.join("?"), kind, body]));
-  return { algorithm: ALGORITHM, digest: print.toString("base64") };
+  const operations = OPERATIONS.flatMap((name) => (name in headers ? [name, String(headers[name])] : []));
+  const parts = [method, word(decoded(path)), query.join("?"), ...operations, kind, contentOf(kind, type, body)];
+  return { algorithm: ALGORITHM, digest: sha256(joined(parts)).toString("base64") };
 }
 
 function contentOf(kind: string, type: string, body: Buffer): string | Buffer {
@@ -145,38 +202,11 @@ function contentOf(kind: string, type: string, body: Buffer): string | Buffer {
   return Buffer.concat([body.subarray(0, 4), Buffer.alloc(4), body.subarray(8)]);
 }
 
-/** The result of a parser. */
-export type Parsed = { json: unknown } | { fields: Field[] };
-
-function parsedContent(parsed: Parsed): string | Buffer {
-  if ("fields" in parsed) return form(parsed.fields);
-  const digits = (_: string, value: unknown) => {
-    if (typeof value === "number" && Math.abs(value) >= EXACT_MAX) throw new LostDigits();
-    return value;
-  };
-  try {
-    const text = JSON.stringify(parsed.json, digits) ?? "";
-    return canonical(Buffer.from(text)) ?? text;
-  } catch (error) {
-    if (!(error instanceof LostDigits)) throw error;
-    // It is unknown whether a retry has the same number, so no request is equal to this one.
-    process.emitWarning(
-      "a request contains a number of 2^53 or more, and its parser dropped the last digits. A retry will be " +
-        "refused: put `idempotent` before `express.json()`",
-      "TenureWarning",
-    );
-    return randomBytes(32);
-  }
-}
-
-class LostDigits extends Error {}
-
 /** The fields, sorted by name. Fields with the same name keep their order. */
 function form(fields: Field[]): Buffer {
-  const all = fields.map(({ name, file = "", value }) => ({ name: Buffer.from(name as string), file, value }));
-  const counted = all.filter(({ name }) => !FORGERY_TOKENS.includes(name.toString()));
+  const counted = fields.filter(({ name }) => !FORGERY_TOKENS.includes(name.toString()));
   counted.sort((a, b) => Buffer.compare(a.name, b.name));
-  return Buffer.concat(counted.map(({ name, file, value }) => joined([name, file, sha256(value)])));
+  return Buffer.concat(counted.map(({ name, file = "", value }) => joined([name, file, sha256(value)])));
 }
 
 function fieldsOf(body: Buffer): Field[] {
@@ -216,7 +246,7 @@ function canonical(body: Buffer): string | undefined {
     const text = new TextDecoder("utf-8", { fatal: true, ignoreBOM: true }).decode(body);
     JSON.parse(text);
     // `JSON.parse` drops digits and duplicate names, so the document is read a second time.
-    const tokens = text.match(/"(?:[^"\\]|\\.)*"|[^\s"{}[\],:]+|[{}[\]]/g) ?? [];
+    const tokens = text.match(/"[^"\\]*(?:\\.[^"\\]*)*"|[^\s"{}[\],:]+|[{}[\]]/g) ?? [];
     return written(tokens, { at: 0 }, 0);
   } catch {
     return undefined;

@@ -39,6 +39,11 @@ export function waitMillis(wait: Wait | undefined): number {
   return wait === Infinity ? Infinity : millis(wait as Duration, "wait");
 }
 
+/** Converts a retention to milliseconds. `Infinity` is the servers' limit of 100 years. */
+export function retentionMillis(retention: Duration | number | undefined, name: string): number | undefined {
+  return retention === Infinity ? 3_155_760_000_000 : millisOr(retention as Duration | undefined, name);
+}
+
 function parse(text: string): number | undefined {
   let ms = 0;
   PARTS.lastIndex = 0;

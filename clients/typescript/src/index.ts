@@ -20,7 +20,7 @@ export {
 } from "./errors.js";
 export { Held, type LockOptions } from "./held.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
-export type { IdempotentOptions, Middleware } from "./middleware.js";
+export { effectKey, type IdempotentOptions, type Middleware, storeAfter } from "./middleware.js";
 export { Counter, Pool, Reservation, type ReserveOptions } from "./numbers.js";
 export type { IdempotencyKey, Once, OnceOptions } from "./once.js";
 export { type EnqueueOptions, Job, JobError, type WorkDone, type WorkerOptions } from "./queue.js";

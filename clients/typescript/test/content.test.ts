@@ -4,7 +4,18 @@ import assert from "node:assert/strict";
 import { readFileSync } from "node:fs";
 import { test } from "node:test";
 
-import { fingerprint, isGuest, isGuestKey, isPlaceholder, keyIn, scopeOf, serviceOfHost } from "../src/content.js";
+import {
+  DEFAULTS,
+  fingerprint,
+  isGuest,
+  isGuestKey,
+  isLogin,
+  isPlaceholder,
+  keyIn,
+  scopeOf,
+  serviceOfHost,
+  verdictOf,
+} from "../src/content.js";
 
 const text = readFileSync("../../tests/conformance/idempotency.json", "utf8");
 const shared = JSON.parse(text);
@@ -13,7 +24,7 @@ test("keys, scopes and fingerprints are the same as in all clients", () => {
   for (const { why, digest, requests } of shared.fingerprints) {
     for (const { method = "POST", target = "/orders", type = "application/json", body = "", bytes } of requests) {
       const content = bytes ? Buffer.from(bytes, "latin1") : Buffer.from(body);
-      const print = fingerprint(method, target, type, content);
+      const print = fingerprint(method, target, { "content-type": type }, content);
       assert.equal(Buffer.from(print["digest"] as string, "base64").toString("hex"), digest, `${why}: ${body}`);
     }
   }
@@ -31,13 +42,8 @@ test("keys, scopes and fingerprints are the same as in all clients", () => {
   for (const { host, service } of shared.hosts) assert.equal(serviceOfHost(host) ?? null, service, host);
 });
 
-test("a parsed form is equal to the same form before parsing", () => {
-  const raw = (body: string) => fingerprint("POST", "/", "application/x-www-form-urlencoded", Buffer.from(body));
-  const parsed = { fields: [{ name: "b", value: "1" }, { name: "a", value: "ü" }] };
-  assert.deepEqual(fingerprint("POST", "/", "application/x-www-form-urlencoded", parsed), raw("a=%C3%BC&_csrf=1&b=1"));
-});
-
-test("a number that has lost digits is not equal to any other", () => {
-  const print = () => fingerprint("POST", "/", "application/json", { json: { id: Number("9007199254740993") } });
-  assert.notDeepEqual(print(), print());
+test("statuses, logins and limits are the same as at the gate", () => {
+  for (const { status, outcome, is } of shared.statuses) assert.equal(verdictOf(status, outcome, false), is, status);
+  for (const { path, login } of shared.logins) assert.equal(isLogin(path), login, path);
+  assert.deepEqual(DEFAULTS, shared.defaults);
 });

@@ -1,21 +1,31 @@
-// The middleware in Express, Fastify and `node:http`.
+// The middleware in Express 4 and 5, Fastify 4 and 5, and `node:http`.
 
 import assert from "node:assert/strict";
-import { createReadStream, mkdtempSync, rmSync, writeFileSync } from "node:fs";
+import { once } from "node:events";
+import { createReadStream, mkdtempSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import http from "node:http";
-import type { AddressInfo } from "node:net";
+import { createRequire } from "node:module";
+import net, { type AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { Readable } from "node:stream";
+import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { after, describe, test } from "node:test";
+import { gunzipSync, gzipSync } from "node:zlib";
 
-import express from "express";
-import fastify from "fastify";
+import express5, { type NextFunction, type Request, type RequestHandler, type Response } from "express";
+import fastify5, { type FastifyInstance } from "fastify";
 
-import { Client, InvalidError, type Middleware } from "tenure-client";
+import { Client, effectKey, type IdempotentOptions, InvalidError, type Middleware, storeAfter } from "tenure-client";
 
 import { nowhere, serve, soon, until, Way } from "./server.js";
+
+// These have no types, or types that conflict with those of the newer version.
+const require = createRequire(import.meta.url);
+const [cors, compression, multer] = ["cors", "compression", "multer"].map((name) => require(name));
+const EXPRESS: Record<string, typeof express5> = { "express 4": require("express4"), "express 5": express5 };
+const FASTIFY: Record<string, typeof fastify5> = { "fastify 4": require("fastify4"), "fastify 5": fastify5 };
 
 const { client, address } = await serve();
 const folder = mkdtempSync(join(tmpdir(), "tenure-web-"));
@@ -23,100 +33,25 @@ const file = join(folder, "receipt.txt");
 writeFileSync(file, "a receipt\n".repeat(20_000));
 after(() => rmSync(folder, { recursive: true }));
 
-/** How often each route ran. */
-const ran: Record<string, number> = {};
-const count = (route: string) => (ran[route] = (ran[route] ?? 0) + 1);
-
-const keys = client.idempotent({ caller: (request) => request.headers["user"] });
-const app = express();
-app.post("/pay", express.json(), keys, async (request, response) => {
-  response
-    .status(201)
-    .set("location", "/payments/1")
-    .json({ payment: count("pay"), of: request.body });
-});
-app.post("/late-parser", keys, express.json(), (request, response) => void response.json(request.body));
-/** Parses a form as multer does. */
-const readForm: express.RequestHandler = async (request, _, next) => {
-  const form = await new Response(request as any, { headers: request.headers as any }).formData();
-  const bill = form.get("bill") as File;
-  const buffer = Buffer.from(await bill.arrayBuffer());
-  request.body = { euros: form.get("euros") };
-  Object.assign(request, { files: { bill: [{ fieldname: "bill", originalname: bill.name, buffer }] } });
-  next();
-};
-app.post("/upload", readForm, keys, (_, response) => void response.send(`upload ${count("upload")}`));
-app.post("/stream", keys, (_, response) => {
-  response.type("text/plain");
-  Readable.from(["one ", "two ", `run ${count("stream")}`]).pipe(response);
-});
-app.post("/file", keys, (_, response) => {
-  count("file");
-  response.sendFile(file);
-});
-app.post("/long-stream", keys, (_, response) => {
-  Readable.from(Array.from({ length: 16 }, () => Buffer.alloc(64 << 10, "x"))).pipe(response);
-});
-app.post("/reused-buffer", keys, (_, response) => {
-  const buffer = Buffer.from("the first content");
-  response.set("content-length", String(buffer.length)).write(buffer, () => {
-    buffer.fill("x");
-    response.end();
-  });
-});
-let [isPartReceived, isSlowRetried] = [false, false];
-app.post("/slow", keys, async (_, response) => {
-  // On the same connection, the retry would wait for the end of this route.
-  response.set({ "content-length": "4", connection: "close" }).write("ab");
-  await until("the first part", () => isPartReceived);
-  response.write("cd");
-  await until("the retry", () => isSlowRetried);
-  response.end();
-});
-/** Aborts a request after it has reached its route. */
-let abandon = new AbortController();
-let isRetried = false;
-/** Makes the caller disconnect, and waits until it has retried. */
-async function disconnect({ socket }: express.Request): Promise<void> {
-  const closed = new Promise((closed) => socket.once("close", closed));
-  abandon.abort();
-  await closed;
-  await until("the retry", () => isRetried);
-}
-app.post("/left", keys, async (request, response) => {
-  await disconnect(request);
-  count("left");
-  response.sendFile(file);
-});
-app.post("/left-stream", keys, async (request, response) => {
-  response.write("begun ");
-  await disconnect(request);
-  count("left-stream");
-  await pipeline(createReadStream(file), response);
-});
-app.post("/huge", keys, (_, response) => {
-  count("huge");
-  response.send(Buffer.alloc(300_000, "x"));
-});
-app.post("/fails", keys, () => {
-  count("fails");
-  throw new Error("in the middle");
-});
-app.post("/refuses", keys, (_, response) => void response.status(429).send(`try ${count("refuses")}`));
-app.put("/put", keys, (_, response) => void response.send(`put ${count("put")}`));
-app.use((_error: Error, _: express.Request, response: express.Response, _next: express.NextFunction) => {
-  response.status(500).send("oh no");
-});
-
-const server = app.listen(0, "127.0.0.1");
-// Otherwise it could close an idle connection just when `fetch` uses it again.
-server.keepAliveTimeout = 0;
-await new Promise((ready) => server.once("listening", ready));
+const servers: http.Server[] = [];
 after(() => {
-  server.close();
-  server.closeAllConnections();
+  for (const server of servers) server.close().closeAllConnections();
 });
-const shop = `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+
+/** Returns the URL of the application. */
+async function listen(app: http.RequestListener): Promise<string> {
+  const server = http.createServer(app).listen(0, "127.0.0.1");
+  // Otherwise it could close an idle connection just when a client uses it again.
+  server.keepAliveTimeout = 0;
+  servers.push(server);
+  await once(server, "listening");
+  return `http://127.0.0.1:${(server.address() as AddressInfo).port}`;
+}
+
+let services = 0;
+/** Middleware that shares no keys with that of other tests. */
+const idempotent = (options: Partial<IdempotentOptions> = {}) =>
+  client.idempotent({ service: `shop-${services++}`, caller: (request) => request.headers.user, ...options });
 
 interface Given {
   key?: string;
@@ -136,151 +71,688 @@ async function send(url: string, { key, user = "ann", json, method = "POST", sig
   return { status: answer.status, body: await answer.text(), headers: answer.headers, isReplayed };
 }
 
-describe("express", { concurrency: true }, () => {
-  test("a retry gets the first response, and the request runs once", async () => {
-    const pay = { key: "8f14e45f-1", json: { card: 1, euros: 2 } };
-    const first = await send(`${shop}/pay`, pay);
-    assert.deepEqual([first.status, first.isReplayed], [201, false]);
-    for (let times = 0; times < 3; times++) {
-      const again = await send(`${shop}/pay`, { key: "8f14e45f-1", json: { euros: 2, card: 1 } });
-      assert.deepEqual([again.status, again.body, again.isReplayed], [201, first.body, true]);
-      assert.equal(again.headers.get("location"), "/payments/1");
-      assert.equal(again.headers.get("content-type"), first.headers.get("content-type"));
-    }
-  });
+/** Unlike `fetch`, this neither decodes the body nor joins headers that come twice. */
+async function post(url: string, body: string | Buffer = "{}", headers: http.OutgoingHttpHeaders = {}) {
+  const usual = { user: "ann", "idempotency-key": "order-1", "content-type": "application/json" };
+  const request = http.request(url, { method: "POST", headers: { ...usual, ...headers } }).end(body);
+  // A refused upload may still be running when its server closes.
+  request.on("error", () => {});
+  const [response] = (await soon("a response", once(request, "response"))) as [http.IncomingMessage];
+  const bytes = await soon("its body", buffer(response));
+  const twice = Object.entries(response.headersDistinct).filter(([, values]) => values?.length !== 1);
+  assert.deepEqual(twice, [], "no header comes twice");
+  const isProblem = response.headers["content-type"] === "application/problem+json";
+  const problem = isProblem ? ` ${JSON.parse(`${bytes}`).type.split(":").at(-1)}` : "";
+  const summary = `${response.statusCode}${problem}${response.headers["idempotent-replayed"] ? " replayed" : ""}`;
+  return { summary, headers: response.headers, bytes, text: `${bytes}` };
+}
 
-  test("the same key for another request, customer or route", async () => {
-    const first = await send(`${shop}/pay`, { key: "1", json: { euros: 1 } });
-    const other = await send(`${shop}/pay`, { key: "1", json: { euros: 2 } });
-    assert.deepEqual([other.status, JSON.parse(other.body).type], [422, "urn:tenure:idempotency:mismatch"]);
-    const bob = await send(`${shop}/pay`, { key: "1", json: { euros: 1 }, user: "bob" });
-    assert.deepEqual([bob.status, bob.isReplayed], [201, false]);
-    assert.notEqual(bob.body, first.body);
-    assert.equal((await send(`${shop}/late-parser`, { key: "1", json: { euros: 1 } })).isReplayed, false);
-  });
+/** Sends the bodies with one key, and returns what happened to each. */
+async function summaries(url: string, bodies = ["{}", "{}"], headers = {}): Promise<string[]> {
+  const all = [];
+  for (const body of bodies) {
+    const { summary } = await post(url, body, headers).catch((error) => {
+      assert.equal(error.code, "ECONNRESET", error);
+      return { summary: "broken" };
+    });
+    all.push(summary);
+  }
+  return all;
+}
 
-  test("a missing, empty or invalid key, and a missing caller", async () => {
-    for (const key of [undefined, "", " ", "ü", "k".repeat(256)]) {
-      const answer = await send(`${shop}/pay`, { key: key === "ü" ? "\u00fc" : key, json: {} } as Given);
-      assert.equal(answer.status, 400, key);
-    }
-    assert.equal((await send(`${shop}/pay`, { key: "k", user: "", json: {} })).status, 401);
-    // PUT does not need a key.
-    assert.equal((await send(`${shop}/put`, { method: "PUT" })).body, "put 1");
-    assert.equal((await send(`${shop}/put`, { method: "PUT" })).body, "put 2");
-  });
+const commit = (succeeds: boolean) =>
+  new Promise((resolve, reject) => setImmediate(succeeds ? resolve : reject, new Error("the commit failed")));
 
-  test("a body that is parsed later is still there", async () => {
-    const json = { text: "x".repeat(100_000) };
-    const first = await send(`${shop}/late-parser`, { key: "parsed", json });
-    assert.deepEqual(JSON.parse(first.body), json);
-    assert.equal((await send(`${shop}/late-parser`, { key: "parsed", json })).isReplayed, true);
-    const other = await send(`${shop}/late-parser`, { key: "parsed", json: { text: "y" } });
-    assert.equal(other.status, 422);
-  });
-
-  test("a form that was parsed before counts with its files", async () => {
-    const upload = async (text: string) => {
-      const body = new FormData();
-      body.set("euros", "2");
-      body.set("bill", new Blob([text]), "bill.txt");
-      const headers = { user: "ann", "idempotency-key": "uploaded" };
-      return (await fetch(`${shop}/upload`, { method: "POST", headers, body })).status;
-    };
-    // Each try has another boundary.
-    assert.deepEqual([await upload("first"), await upload("first"), await upload("other")], [200, 200, 422]);
-    assert.equal(ran["upload"], 1);
-  });
-
-  test("a body that is too large is refused, and the connection can be used again", async () => {
-    const large = await send(`${shop}/late-parser`, { key: "large", json: "x".repeat(2 << 20) });
-    assert.equal(large.status, 413);
-    assert.equal((await send(`${shop}/late-parser`, { key: "large", json: ["x"] })).status, 200);
-  });
-
-  test("streams and files replay the same bytes", async () => {
-    for (const route of ["stream", "file"]) {
-      const first = await send(`${shop}/${route}`, { key: "bytes" });
-      const again = await send(`${shop}/${route}`, { key: "bytes" });
-      assert.deepEqual([first.status, again.isReplayed, ran[route]], [200, true, 1], route);
-      assert(first.body === again.body && first.body.length > 10, route);
-    }
-  });
-
-  test("a stream that is too long to store arrives completely", async () => {
-    const { body } = await soon("the whole stream", send(`${shop}/long-stream`, { key: "long" }));
-    assert.equal(body.length, 1 << 20);
-  });
-
-  test("a route may reuse a buffer after its last write", async () => {
-    for (const isReplayed of [false, true]) {
-      const response = await send(`${shop}/reused-buffer`, { key: "reused" });
-      assert.deepEqual([response.body, response.isReplayed], ["the first content", isReplayed]);
-    }
-  });
-
-  test("a slow response with a length is only complete when it is stored", async () => {
-    const first = await fetch(`${shop}/slow`, { method: "POST", headers: { user: "ann", "idempotency-key": "slow" } });
-    isPartReceived = true;
-    assert.equal(await first.text(), "abcd");
-    const again = await send(`${shop}/slow`, { key: "slow" });
-    isSlowRetried = true;
-    assert.deepEqual([again.body, again.isReplayed], ["abcd", true]);
-  });
-
-  test("if the caller disconnects, the route continues, and a retry gets its response", async () => {
-    for (const route of ["left", "left-stream"]) {
-      [abandon, isRetried] = [new AbortController(), false];
-      await assert.rejects(send(`${shop}/${route}`, { key: "left", signal: abandon.signal }));
-      const retry = () => send(`${shop}/${route}`, { key: "left" });
-      let again = await retry();
-      assert.deepEqual([again.status, again.headers.has("retry-after")], [409, true], route);
-      isRetried = true;
-      await until(`the answer of ${route}`, async () => {
-        again = await retry();
-        return again.status === 200;
-      });
-      assert.deepEqual([again.isReplayed, ran[route]], [true, 1], route);
-      assert(again.body.endsWith("a receipt\n".repeat(20_000)), route);
-    }
-  });
-
-  test("a retry can wait while the first request is running", async () => {
-    const way = await Way.to(address);
-    const patient = express().post(
-      "/slow",
-      new Client({ endpoints: way.address }).idempotent({ caller: () => 7, wait: "1m" }),
-      async (_, response) => {
-        await until("a retry has waited, and asks again", () => way.count("idempotency:begin") > 3);
-        response.send(`slow ${count("patient")}`);
+/** Middleware that commits when the route calls `method`, and responds with 500 if that fails. */
+const commitIn = (method: "end" | "json", succeeds: boolean) => (_: unknown, response: any, next: () => void) => {
+  const original = response[method];
+  response[method] = (...args: unknown[]) => {
+    response[method] = original;
+    // A refusal has nothing to commit.
+    commit(succeeds || response.statusCode >= 400).then(
+      () => response[method](...args),
+      () => {
+        response.statusCode = 500;
+        if (!response.headersSent) response.removeHeader("content-length");
+        response.end();
       },
     );
-    const server = patient.listen(0, "127.0.0.1");
-    await new Promise((ready) => server.once("listening", ready));
-    const url = `http://127.0.0.1:${(server.address() as AddressInfo).port}/slow`;
-    const answers = await Promise.all([1, 2, 3].map(() => send(url, { key: "slow" })));
-    assert.deepEqual(
-      answers.map(({ body }) => body),
-      ["slow 1", "slow 1", "slow 1"],
-    );
-    server.close();
-    server.closeAllConnections();
+    return response;
+  };
+  next();
+};
+
+const [SHOP, BLOG, EVIL] = ["https://shop.example", "https://blog.example", "https://evil.example"];
+const LONG_TEXT = "an order ".repeat(500);
+
+/** For a route that responds with `LONG_TEXT`, and allows `SHOP` and `BLOG`. */
+async function checkCorsAndCompression(url: string): Promise<void> {
+  const first = await post(url, "{}", { origin: SHOP, "accept-encoding": "gzip" });
+  assert.equal(`${gunzipSync(first.bytes)}`, LONG_TEXT);
+  const again = await post(url, "{}", { origin: SHOP, "accept-encoding": "br, gzip" });
+  assert.deepEqual([again.summary, again.bytes], ["201 replayed", first.bytes]);
+  for (const name of ["access-control-allow-origin", "content-encoding", "content-type", "vary"]) {
+    assert.equal(again.headers[name], first.headers[name], name);
+  }
+  assert.deepEqual([first.headers["set-cookie"], again.headers["set-cookie"]], [["cart=1"], undefined]);
+  const other = await post(url, "{}", { origin: EVIL, "accept-encoding": "gzip;q=0" });
+  const { "content-encoding": encoding, "access-control-allow-origin": origin } = other.headers;
+  assert.deepEqual([other.text, encoding, origin], [LONG_TEXT, undefined, undefined]);
+}
+
+/** For the same route, if earlier middleware sets the CORS headers and `request-id`. */
+async function checkEarlierHeaders(url: string): Promise<void> {
+  const tries = [
+    ["201 replayed", "{}", {}],
+    ["422 mismatch", "[]", {}],
+    ["400 key-malformed", "{}", { "idempotency-key": "undefined" }],
+    ["401 caller-missing", "{}", { user: "" }],
+  ] as const;
+  for (const [summary, body, given] of tries) {
+    const response = await post(url, body, { origin: BLOG, "request-id": summary, ...given });
+    const { "access-control-allow-origin": origin, "request-id": id } = response.headers;
+    assert.deepEqual([response.summary, origin, id], [summary, BLOG, summary]);
+  }
+}
+
+for (const [name, express] of Object.entries(EXPRESS)) {
+  describe(name, { concurrency: true }, async () => {
+    /** How often each route ran. */
+    const ran: Record<string, number> = {};
+    const count = (route: string) => (ran[route] = (ran[route] ?? 0) + 1);
+
+    const keys = idempotent({ wait: 0, maxBody: 1 << 20 });
+    const app = express();
+    app.post("/pay", express.json(), keys, async (request, response) => {
+      response
+        .status(201)
+        .set("location", "/payments/1")
+        .json({ payment: count("pay"), of: request.body });
+    });
+    app.post("/late-parser", keys, express.json(), (request, response) => void response.json(request.body));
+    app.post("/upload", multer().single("bill"), keys, (_, response) => {
+      response.send(`upload ${count("upload")}`);
+    });
+    app.post("/stream", keys, (_, response) => {
+      response.type("text/plain");
+      Readable.from(["one ", "two ", `run ${count("stream")}`]).pipe(response);
+    });
+    app.post("/file", keys, (_, response) => {
+      count("file");
+      response.sendFile(file);
+    });
+    app.post("/long-stream", keys, (_, response) => {
+      Readable.from(Array.from({ length: 16 }, () => Buffer.alloc(64 << 10, "x"))).pipe(response);
+    });
+    app.post("/reused-buffer", keys, (_, response) => {
+      const buffer = Buffer.from("the first content");
+      response.set("content-length", String(buffer.length)).write(buffer, () => {
+        buffer.fill("x");
+        response.end();
+      });
+    });
+    let [isPartReceived, isSlowRetried] = [false, false];
+    app.post("/slow", keys, async (_, response) => {
+      // On the same connection, the retry would wait for the end of this route.
+      response.set({ "content-length": "4", connection: "close" }).write("ab");
+      await until("the first part", () => isPartReceived);
+      response.write("cd");
+      await until("the retry", () => isSlowRetried);
+      response.end();
+    });
+    /** Aborts a request after it has reached its route. */
+    let abandon = new AbortController();
+    let isRetried = false;
+    /** Makes the caller disconnect, and waits until it has retried. */
+    async function disconnect({ socket }: Request): Promise<void> {
+      const closed = new Promise((closed) => socket.once("close", closed));
+      abandon.abort();
+      await closed;
+      await until("the retry", () => isRetried);
+    }
+    app.post("/left", keys, async (request, response) => {
+      await disconnect(request);
+      count("left");
+      response.sendFile(file);
+    });
+    app.post("/left-stream", keys, async (request, response) => {
+      response.write("begun ");
+      await disconnect(request);
+      count("left-stream");
+      await pipeline(createReadStream(file), response);
+    });
+    app.post("/huge", keys, (_, response) => {
+      count("huge");
+      response.send(Buffer.alloc(300_000, "x"));
+    });
+    app.post("/fails", keys, () => {
+      count("fails");
+      throw new Error("in the middle");
+    });
+    app.post("/refuses", keys, (_, response) => void response.status(429).send(`try ${count("refuses")}`));
+    app.put("/put", keys, (_, response) => void response.send(`put ${count("put")}`));
+    app.use((_error: Error, _: Request, response: Response, _next: NextFunction) => {
+      response.status(500).send("oh no");
+    });
+    const shop = await listen(app);
+
+    test("a retry gets the first response, and the request runs once", async () => {
+      const pay = { key: "8f14e45f-1", json: { card: 1, euros: 2 } };
+      const first = await send(`${shop}/pay`, pay);
+      assert.deepEqual([first.status, first.isReplayed], [201, false]);
+      for (let times = 0; times < 3; times++) {
+        const again = await send(`${shop}/pay`, { key: "8f14e45f-1", json: { euros: 2, card: 1 } });
+        assert.deepEqual([again.status, again.body, again.isReplayed], [201, first.body, true]);
+        assert.equal(again.headers.get("location"), "/payments/1");
+        assert.equal(again.headers.get("content-type"), first.headers.get("content-type"));
+      }
+    });
+
+    test("the same key for another request, customer or route", async () => {
+      const first = await send(`${shop}/pay`, { key: "1", json: { euros: 1 } });
+      const other = await send(`${shop}/pay`, { key: "1", json: { euros: 2 } });
+      assert.deepEqual([other.status, JSON.parse(other.body).type], [422, "urn:tenure:idempotency:mismatch"]);
+      const bob = await send(`${shop}/pay`, { key: "1", json: { euros: 1 }, user: "bob" });
+      assert.deepEqual([bob.status, bob.isReplayed], [201, false]);
+      assert.notEqual(bob.body, first.body);
+      assert.equal((await send(`${shop}/late-parser`, { key: "1", json: { euros: 1 } })).isReplayed, false);
+    });
+
+    test("a missing, empty or invalid key, and a missing caller", async () => {
+      for (const key of [undefined, "", " ", "ü", "k".repeat(256)]) {
+        const answer = await send(`${shop}/pay`, { key: key === "ü" ? "\u00fc" : key, json: {} } as Given);
+        assert.equal(answer.status, 400, key);
+      }
+      assert.equal((await send(`${shop}/pay`, { key: "k", user: "", json: {} })).status, 401);
+      // PUT does not need a key.
+      assert.equal((await send(`${shop}/put`, { method: "PUT" })).body, "put 1");
+      assert.equal((await send(`${shop}/put`, { method: "PUT" })).body, "put 2");
+    });
+
+    test("a body that is parsed later is still there", async () => {
+      const json = { text: "x".repeat(100_000) };
+      const first = await send(`${shop}/late-parser`, { key: "parsed", json });
+      assert.deepEqual(JSON.parse(first.body), json);
+      assert.equal((await send(`${shop}/late-parser`, { key: "parsed", json })).isReplayed, true);
+      const other = await send(`${shop}/late-parser`, { key: "parsed", json: { text: "y" } });
+      assert.equal(other.status, 422);
+    });
+
+    test("a form that was parsed before counts with its files", async () => {
+      const upload = async (text: string) => {
+        const body = new FormData();
+        body.set("euros", "2");
+        body.set("bill", new Blob([text]), "bill.txt");
+        const headers = { user: "ann", "idempotency-key": "uploaded" };
+        return (await fetch(`${shop}/upload`, { method: "POST", headers, body })).status;
+      };
+      // Each try has another boundary.
+      assert.deepEqual([await upload("first"), await upload("first"), await upload("other")], [200, 200, 422]);
+      assert.equal(ran["upload"], 1);
+    });
+
+    test("a body that is too large is refused, and the connection can be used again", async () => {
+      const large = await send(`${shop}/late-parser`, { key: "large", json: "x".repeat(2 << 20) });
+      assert.equal(large.status, 413);
+      assert.equal((await send(`${shop}/late-parser`, { key: "large", json: ["x"] })).status, 200);
+    });
+
+    test("streams and files replay the same bytes", async () => {
+      for (const route of ["stream", "file"]) {
+        const first = await send(`${shop}/${route}`, { key: "bytes" });
+        const again = await send(`${shop}/${route}`, { key: "bytes" });
+        assert.deepEqual([first.status, again.isReplayed, ran[route]], [200, true, 1], route);
+        assert(first.body === again.body && first.body.length > 10, route);
+      }
+    });
+
+    test("a stream that is too long to store arrives completely", async () => {
+      const { body } = await soon("the whole stream", send(`${shop}/long-stream`, { key: "long" }));
+      assert.equal(body.length, 1 << 20);
+    });
+
+    test("a route may reuse a buffer after its last write", async () => {
+      for (const isReplayed of [false, true]) {
+        const response = await send(`${shop}/reused-buffer`, { key: "reused" });
+        assert.deepEqual([response.body, response.isReplayed], ["the first content", isReplayed]);
+      }
+    });
+
+    test("a slow response with a length is only complete when it is stored", async () => {
+      const headers = { user: "ann", "idempotency-key": "slow" };
+      const first = await fetch(`${shop}/slow`, { method: "POST", headers });
+      isPartReceived = true;
+      assert.equal(await first.text(), "abcd");
+      const again = await send(`${shop}/slow`, { key: "slow" });
+      isSlowRetried = true;
+      assert.deepEqual([again.body, again.isReplayed], ["abcd", true]);
+    });
+
+    test("if the caller disconnects, the route continues, and a retry gets its response", async () => {
+      for (const route of ["left", "left-stream"]) {
+        [abandon, isRetried] = [new AbortController(), false];
+        await assert.rejects(send(`${shop}/${route}`, { key: "left", signal: abandon.signal }));
+        const retry = () => send(`${shop}/${route}`, { key: "left" });
+        let again = await retry();
+        assert.deepEqual([again.status, again.headers.has("retry-after")], [409, true], route);
+        isRetried = true;
+        await until(`the answer of ${route}`, async () => {
+          again = await retry();
+          return again.status === 200;
+        });
+        assert.deepEqual([again.isReplayed, ran[route]], [true, 1], route);
+        assert(again.body.endsWith("a receipt\n".repeat(20_000)), route);
+      }
+    });
+
+    test("a retry can wait while the first request is running", async () => {
+      const way = await Way.to(address);
+      const patient = express().post(
+        "/slow",
+        new Client({ endpoints: way.address }).idempotent({ service: name, caller: () => 7, wait: "1m" }),
+        async (_, response) => {
+          await until("a retry has waited, and asks again", () => way.count("idempotency:begin") > 3);
+          response.send(`slow ${count("patient")}`);
+        },
+      );
+      const url = `${await listen(patient)}/slow`;
+      const answers = await Promise.all([1, 2, 3].map(() => send(url, { key: "slow" })));
+      assert.deepEqual(
+        answers.map(({ body }) => body),
+        ["slow 1", "slow 1", "slow 1"],
+      );
+    });
+
+    test("a response that is too long is not stored, and a retry does not run", async () => {
+      assert.equal((await send(`${shop}/huge`, { key: "huge" })).body.length, 300_000);
+      const again = await send(`${shop}/huge`, { key: "huge" });
+      const { type } = JSON.parse(again.body);
+      assert.deepEqual([again.status, type], [409, "urn:tenure:idempotency:result-not-retained"]);
+      assert.equal(ran["huge"], 1);
+    });
+
+    test("a failed request does not run again, but a refused one can", async () => {
+      assert.equal((await send(`${shop}/fails`, { key: "fails" })).status, 500);
+      const again = await send(`${shop}/fails`, { key: "fails" });
+      assert.deepEqual([again.status, JSON.parse(again.body).type], [409, "urn:tenure:idempotency:needs-reconcile"]);
+      assert.equal(ran["fails"], 1);
+      assert.equal((await send(`${shop}/refuses`, { key: "refuses" })).body, "try 1");
+      assert.equal((await send(`${shop}/refuses`, { key: "refuses" })).body, "try 2");
+    });
+
+    const created: RequestHandler = (_, response) => void response.status(201).json({ order: 1 });
+    /** An application that does not log errors. */
+    const quiet = () => express().set("env", "test");
+
+    test("if a commit fails after the route has responded, no retry gets that response", async () => {
+      for (const method of ["end", "json"] as const) {
+        for (const succeeds of [true, false]) {
+          const transaction = commitIn(method, succeeds);
+          const app = express()
+            .post("/before", transaction, idempotent(), created)
+            .post("/after", idempotent(), transaction, created);
+          const url = await listen(app);
+          const expected = succeeds ? ["201", "201 replayed"] : ["500", "409 needs-reconcile"];
+          for (const path of ["/before", "/after"]) {
+            assert.deepEqual(await summaries(url + path), expected, method + path);
+          }
+        }
+      }
+    });
+
+    test("a thrown 4xx is stored like a returned one", async () => {
+      const app = quiet().post("/", idempotent(), express.json(), (request, response, next) => {
+        if (!request.body.card) throw Object.assign(new Error("no card"), { status: 422 });
+        created(request, response, next);
+      });
+      const expected = ["400", "400 replayed", "422", "422 replayed", "201"];
+      assert.deepEqual(await summaries(await listen(app), ["{", "{", "{}", "{}", '{"card": 1}']), expected);
+    });
+
+    test("a throw after the last write changes nothing, and one before it is an unknown outcome", async () => {
+      const app = quiet().post("/:how", idempotent(), (request, response) => {
+        if (request.params.how === "end") response.send("abcd");
+        else response.set("content-length", "4").write(request.params.how);
+        throw new Error("after a write");
+      });
+      const url = await listen(app);
+      const close = { connection: "close" };
+      assert.deepEqual(await summaries(`${url}/end`, undefined, close), ["200", "200 replayed"]);
+      assert.deepEqual(await summaries(`${url}/abcd`, undefined, close), ["200", "200 replayed"]);
+      assert.deepEqual(await summaries(`${url}/ab`, undefined, close), ["broken", "409 needs-reconcile"]);
+    });
+
+    test("replays and errors work with CORS and compression in any order", async () => {
+      const requestId: RequestHandler = (request, response, next) => {
+        response.set("request-id", request.get("request-id") ?? "first");
+        next();
+      };
+      const route: RequestHandler = (_, response) => {
+        response.status(201).set("set-cookie", "cart=1").send(LONG_TEXT);
+      };
+      const others = [cors({ origin: [SHOP, BLOG] }), compression(), requestId];
+      const app = express().post("/before", others, idempotent(), route).post("/after", idempotent(), others, route);
+      const url = await listen(app);
+      await checkCorsAndCompression(`${url}/before`);
+      await checkEarlierHeaders(`${url}/before`);
+      await checkCorsAndCompression(`${url}/after`);
+    });
+
+    test("requests are compared by their bytes, whatever a parser has left of them", async () => {
+      const strip: RequestHandler = (request, _, next) => {
+        if (request.body) delete request.body.note;
+        next();
+      };
+      const reviver = (name: string, value: unknown) => (name === "ids" ? new Set(value as []) : value);
+      const app = express().use(express.json({ reviver }), express.urlencoded({ extended: true }), strip);
+      const url = await listen(app.post("/:case", idempotent(), express.text({ type: "text/csv" }), created));
+      const cases = [
+        ["text/csv", "ada,5", "bob,500"],
+        ["application/json", '{"id": 9007199254740992}', '{"id": 9007199254740993}'],
+        ["application/json", '{"ids": [1]}', '{"ids": [2]}'],
+        ["application/json", '{"note": 1}', '{"note": 2}'],
+        ["application/x-www-form-urlencoded", "a[]=1", "a=1"],
+      ] as const;
+      for (const [at, [type, first, other]] of cases.entries()) {
+        const got = await summaries(`${url}/${at}`, [first, first, other], { "content-type": type });
+        assert.deepEqual(got, ["201", "201 replayed", "422 mismatch"], first);
+      }
+    });
+
+    test("logins always run, unless the middleware is on their own route", async () => {
+      const app = express()
+        .post("/marked/login", idempotent(), created)
+        .use("/mounted/login", idempotent(), created)
+        .post("/login", (_request, _response, next) => next())
+        .use(idempotent())
+        .post("/twice", idempotent({ service: `shop-${services - 1}` }), created)
+        .use(created);
+      const url = await listen(app);
+      assert.deepEqual(await summaries(`${url}/login`), ["201", "201"]);
+      for (const path of ["/marked/login", "/mounted/login", "/orders", "/twice"]) {
+        assert.deepEqual(await summaries(url + path), ["201", "201 replayed"], path);
+      }
+    });
+  });
+}
+
+for (const [name, fastify] of Object.entries(FASTIFY)) {
+  describe(name, { concurrency: true }, () => {
+    /** How often each route ran. */
+    const ran: Record<string, number> = {};
+    const count = (route: string) => (ran[route] = (ran[route] ?? 0) + 1);
+
+    async function start(shop: FastifyInstance): Promise<string> {
+      await shop.ready();
+      return listen(shop.routing);
+    }
+
+    test("responses, streams, files and errors", async () => {
+      const shop = fastify();
+      const preHandler = idempotent();
+      shop.post("/pay", { preHandler }, async (request, reply) => {
+        reply.code(201).header("location", "/payments/1");
+        return { payment: count("pay"), of: request.body };
+      });
+      shop.post("/file", { preHandler }, (_, reply) => reply.type("text/plain").send(createReadStream(file)));
+      shop.post("/fails", { preHandler }, async () => {
+        count("fails");
+        throw new Error("in the middle");
+      });
+      const url = await start(shop);
+      const first = await send(`${url}/pay`, { key: "f1", json: { euros: 1 } });
+      for (let times = 0; times < 3; times++) {
+        const again = await send(`${url}/pay`, { key: "f1", json: { euros: 1 } });
+        assert.deepEqual([again.status, again.body, again.isReplayed], [201, first.body, true]);
+        assert.equal(again.headers.get("location"), "/payments/1");
+      }
+      assert.equal((await send(`${url}/pay`, { key: "f1", json: { euros: 2 } })).status, 422);
+      assert.equal((await send(`${url}/pay`, { json: {} })).status, 400);
+      const bytes = (await send(`${url}/file`, { key: "f2" })).body;
+      assert.equal(bytes.length, 200_000);
+      const again = await send(`${url}/file`, { key: "f2" });
+      assert(again.isReplayed && again.body === bytes);
+      assert.equal((await send(`${url}/fails`, { key: "f3" })).status, 500);
+      assert.equal((await send(`${url}/fails`, { key: "f3" })).status, 409);
+      assert.equal(ran["fails"], 1);
+    });
+
+    test("if a hook fails to commit, no retry gets the response of the route", async () => {
+      const shop = fastify();
+      const route = async (_: unknown, reply: any) => reply.code(201).send({ order: 1 });
+      for (const hook of ["preSerialization", "onSend"]) {
+        const transaction = async (request: any) => {
+          if (request.isCommitted) return;
+          request.isCommitted = true;
+          await commit(request.headers.commit !== "fails");
+        };
+        shop.post(`/${hook}/:case`, { preHandler: idempotent(), [hook]: transaction }, route);
+      }
+      const url = await start(shop);
+      for (const hook of ["preSerialization", "onSend"]) {
+        assert.deepEqual(await summaries(`${url}/${hook}/1`), ["201", "201 replayed"], hook);
+        assert.equal((await post(`${url}/${hook}/2`, "{}", { commit: "fails" })).summary, "500", hook);
+        assert.equal((await post(`${url}/${hook}/2`)).summary, "409 needs-reconcile", hook);
+      }
+    });
+
+    test("thrown 4xx and validation errors are stored, and a route can decide itself", async () => {
+      const shop = fastify();
+      const schema = { body: { type: "object", required: ["card"] } };
+      shop.post("/", { schema, preValidation: idempotent() }, async (request: any, reply) => {
+        if (request.body.card === 0) throw Object.assign(new Error("no such card"), { statusCode: 404 });
+        reply.code(503).header("Idempotency-Outcome", request.body.card);
+        return "busy";
+      });
+      const url = await start(shop);
+      const bodies = ["{}", '{"card": 0}', '{"card": "final"}'].flatMap((body) => [body, body]);
+      const expected = ["400", "400 replayed", "404", "404 replayed", "503", "503 replayed"];
+      assert.deepEqual(await summaries(url, bodies), expected);
+      for (let times = 0; times < 2; times++) {
+        const { summary, headers } = await post(url, '{"card": "retryable"}', { "idempotency-key": "other" });
+        assert.deepEqual([summary, headers["idempotency-outcome"]], ["503", undefined]);
+      }
+    });
+
+    test("hooks run for replays and errors, but do not change their bodies again", async () => {
+      const shop = fastify();
+      let open = 0;
+      shop.addHook("onRequest", async ({ headers }, reply) => {
+        open += 1;
+        if ([SHOP, BLOG].includes(`${headers.origin}`)) reply.header("access-control-allow-origin", headers.origin);
+        reply.header("request-id", headers["request-id"] ?? "first");
+      });
+      shop.addHook("onSend", async ({ headers }, reply, payload: string) => {
+        open -= 1;
+        const doubled = payload.repeat(2);
+        if (!headers["accept-encoding"]?.endsWith("gzip")) return doubled;
+        reply.header("content-encoding", "gzip");
+        return Readable.from([gzipSync(doubled)]);
+      });
+      shop.post("/", { preHandler: idempotent() }, async (_, reply) => {
+        reply.code(201).header("set-cookie", "cart=1");
+        return LONG_TEXT.slice(LONG_TEXT.length / 2);
+      });
+      const url = await start(shop);
+      await checkCorsAndCompression(url);
+      await checkEarlierHeaders(url);
+      assert.equal(open, 0);
+    });
+
+    test("requests are compared by their bytes, even if they are injected", async () => {
+      const shop = fastify();
+      // Validation removes all other fields.
+      const schema = { body: { type: "object", properties: { card: {} }, additionalProperties: false } };
+      shop.post("/:case", { schema, preHandler: idempotent() }, async (request) => request.body);
+      shop.post("/early", { onRequest: idempotent() }, async (request) => request.body);
+      const url = await start(shop);
+      const bodies = ['{"note": 1}', '{"note": 1}', '{"note": 2}'];
+      const expected = ["200", "200 replayed", "422 mismatch"];
+      assert.deepEqual(await summaries(`${url}/sent`, bodies), expected);
+      const headers = { user: "ann", "idempotency-key": "injected", "content-type": "application/json" };
+      const inject = async (url: string, payload: string | Readable) => {
+        const response = await soon("a response", shop.inject({ method: "POST", url, headers, payload }));
+        return [response.statusCode, response.headers["idempotent-replayed"]];
+      };
+      const injected = [[200, undefined], [200, "true"], [422, undefined]];
+      for (const [at, body] of bodies.entries()) {
+        assert.deepEqual(await inject("/injected", body), injected[at]);
+        const stream = Readable.from([Buffer.from(body)], { objectMode: false });
+        assert.deepEqual(await inject("/early", stream), injected[at]);
+      }
+    });
+
+    test("a stream that breaks is an unknown outcome", async () => {
+      const shop = fastify();
+      async function* events() {
+        yield "one";
+        await commit(false);
+      }
+      shop.post("/", { preHandler: idempotent() }, async () => Readable.from(events()));
+      assert.deepEqual(await summaries(await start(shop)), ["broken", "409 needs-reconcile"]);
+    });
+
+    test("logins always run, unless the hook is on their own route", async () => {
+      const shop = fastify();
+      shop.post("/marked/login", { preHandler: idempotent() }, async () => "welcome");
+      shop.register(async (api) => {
+        api.addHook("preHandler", idempotent());
+        api.post("/:name", async () => "welcome");
+      });
+      const url = await start(shop);
+      assert.deepEqual(await summaries(`${url}/login`), ["200", "200"]);
+      for (const path of ["/marked/login", "/orders"]) {
+        assert.deepEqual(await summaries(url + path), ["200", "200 replayed"]);
+      }
+    });
+  });
+}
+
+test("if the bytes of a request are gone, it is refused", async () => {
+  const shop = fastify5().post("/", { preHandler: idempotent() }, async () => assert.fail("it ran"));
+  const headers = { user: "ann", "idempotency-key": "gone", "content-type": "application/json" };
+  // No server sees an injected request, and nothing has a copy of this stream.
+  const payload = Readable.from([Buffer.from("{}")], { objectMode: false });
+  const response = await shop.inject({ method: "POST", url: "/", headers, payload });
+  assert.deepEqual([response.statusCode, response.json().type], [500, "urn:tenure:idempotency:failed"]);
+});
+
+describe("node:http", { concurrency: true }, () => {
+  /** Serves one route behind the middleware. */
+  const protect = (route: http.RequestListener, options?: Partial<IdempotentOptions>) => {
+    const keys = idempotent(options);
+    return listen((request, response) => keys(request, response, () => route(request, response)));
+  };
+  const headers = { user: "ann", "idempotency-key": "order-1" };
+
+  test("each status does to the key what it does at the gate", async () => {
+    const url = await protect(({ headers }, response) => {
+      const outcome = headers["outcome"] ? ["Idempotency-Outcome", `${headers["outcome"]}`] : [];
+      response.writeHead(Number(headers["status"]), outcome).end("text");
+    });
+    const { statuses } = JSON.parse(readFileSync("../../tests/conformance/idempotency.json", "utf8"));
+    for (const [at, { status, outcome = "", is }] of statuses.entries()) {
+      const retry = { store: `${status} replayed`, release: `${status}`, unknown: "409 needs-reconcile" }[is as string];
+      assert.deepEqual(await summaries(`${url}/${at}`, undefined, { status, outcome }), [`${status}`, retry]);
+    }
+    // The CSRF token may have been too old.
+    assert.deepEqual(await summaries(url, ["a=1&_csrf=old", "a=1&_csrf=new"], { status: 422 }), ["422", "422"]);
   });
 
-  test("a response that is too long is not stored, and a retry does not run", async () => {
-    assert.equal((await send(`${shop}/huge`, { key: "huge" })).body.length, 300_000);
-    const again = await send(`${shop}/huge`, { key: "huge" });
-    assert.deepEqual([again.status, JSON.parse(again.body).type], [409, "urn:tenure:idempotency:result-not-retained"]);
-    assert.equal(ran["huge"], 1);
+  test("after a redirect to a login page, the key is free for another request", async () => {
+    const url = await protect(({ url }, response) => response.writeHead(302, { location: url }).end());
+    assert.deepEqual(await summaries(`${url}/login/page`, ["1", "2"]), ["302", "302"]);
+    assert.deepEqual(await summaries(`${url}/receipt`, ["1", "2"]), ["302", "422 mismatch"]);
   });
 
-  test("a failed request does not run again, but a refused one can", async () => {
-    assert.equal((await send(`${shop}/fails`, { key: "fails" })).status, 500);
-    const again = await send(`${shop}/fails`, { key: "fails" });
-    assert.deepEqual([again.status, JSON.parse(again.body).type], [409, "urn:tenure:idempotency:needs-reconcile"]);
-    assert.equal(ran["fails"], 1);
-    assert.equal((await send(`${shop}/refuses`, { key: "refuses" })).body, "try 1");
-    assert.equal((await send(`${shop}/refuses`, { key: "refuses" })).body, "try 2");
+  test("a commit that fails after the status was written is an unknown outcome", async () => {
+    const keys = idempotent();
+    const url = await listen((request, response) => {
+      commitIn("end", false)(request, response, () => keys(request, response, () => response.writeHead(201).end()));
+    });
+    assert.deepEqual(await summaries(url), ["201", "409 needs-reconcile"]);
+  });
+
+  test("storeAfter waits for a commit that follows the response", async () => {
+    const url = await protect((request, response) => {
+      storeAfter(request, once(response, "finish").then(() => commit(request.url === "/succeeds")));
+      response.writeHead(201).end();
+    });
+    assert.deepEqual(await summaries(`${url}/succeeds`), ["201", "201 replayed"]);
+    assert.deepEqual(await summaries(`${url}/fails`), ["201", "409 needs-reconcile"]);
+  });
+
+  test("every attempt at a request has the same effect key", async () => {
+    const route: http.RequestListener = (request, response) => response.writeHead(500).end(effectKey(request));
+    const url = await protect(route, { onDeath: "retry", required: false });
+    const [first, again] = [await post(url), await post(url)];
+    assert.deepEqual([again.summary, again.text], ["500", first.text]);
+    const others = [(await post(url, "{}", { user: "bob" })).text];
+    for (let times = 0; times < 2; times++) others.push((await send(url, {})).body);
+    assert.equal(new Set(["", first.text, ...others]).size, 5);
+    assert.throws(() => effectKey({}), InvalidError);
+  });
+
+  test("a body can have 16 MiB, and the route can still read it", async () => {
+    const url = await protect(async (request, response) => response.end(`${(await buffer(request)).length}`));
+    for (const [at, framing] of [{}, { "transfer-encoding": "chunked" }].entries()) {
+      const headers = { "content-type": "image/png", ...framing };
+      const upload = (size: number) => post(`${url}/${at}`, Buffer.alloc(size), headers);
+      assert.equal((await upload((16 << 20) + 1)).summary, "413 request-too-large");
+      assert.equal((await upload(16 << 20)).text, `${16 << 20}`);
+    }
+  });
+
+  test("a key can be in the body, but not in two headers", async () => {
+    const keys = idempotent({ key: (request) => request.body.id });
+    const url = await listen(express5().post("/", express5.json(), keys, (_, response) => void response.end()));
+    const event = async (id: number) => (await send(url, { json: { id } })).isReplayed;
+    assert.deepEqual([await event(1), await event(1), await event(2)], [false, true, false]);
+    const plain = await protect((_, response) => response.end());
+    assert.equal((await post(plain, "{}", { "idempotency-key": ["a", "b"] })).summary, "400 key-malformed");
+  });
+
+  test("headers and events reach the client before the route ends", async () => {
+    let proceed = () => {};
+    const url = await protect(async (request, response) => {
+      response.writeHead(request.url === "/empty" ? 204 : 200, { connection: "close" }).flushHeaders();
+      for (const event of ["one", "two"]) {
+        await new Promise<void>((resolve) => (proceed = resolve));
+        response.write(event);
+      }
+      response.end();
+    });
+    const events = (await soon("the headers", fetch(url, { method: "POST", headers }))).body!.getReader();
+    for (const event of ["one", "two"]) {
+      proceed();
+      assert.equal(`${Buffer.from((await soon("an event", events.read())).value)}`, event);
+    }
+    assert.equal((await send(url, { key: "order-1" })).body, "onetwo");
+    assert.deepEqual(await summaries(`${url}/empty`), ["204", "204 replayed"]);
+  });
+
+  test("if a route gives up after its client has left, the outcome is unknown until it responds", async () => {
+    const leave = new AbortController();
+    let late: http.ServerResponse | undefined;
+    const route: http.RequestListener = (_, response) => {
+      late = response;
+      leave.abort();
+    };
+    const url = await protect(route, { ttl: "1s" });
+    await assert.rejects(send(url, { key: "left", signal: leave.signal }));
+    const retry = async () => (await send(url, { key: "left" })).body;
+    await until("the outcome is unknown", async () => (await retry()).includes("needs-reconcile"));
+    await soon("the response closes", once(late!.end("late"), "close"));
+    assert.equal(await retry(), "late");
+  });
+
+  test("pipelined requests get their responses", async () => {
+    const url = await protect((request, response) => response.end(request.url));
+    const socket = net.connect(Number(new URL(url).port), "127.0.0.1");
+    const request = (path: string, connection: string) =>
+      `POST ${path} HTTP/1.1\r\nhost: shop\r\nuser: ann\r\nidempotency-key: k\r\nconnection: ${connection}\r\n\r\n`;
+    socket.write(request("/first", "keep-alive") + request("/second", "close"));
+    assert.match(`${await soon("both responses", buffer(socket))}`, /\/first.*\/second$/s);
   });
 
   test("if it cannot be known whether it ran before, nothing runs", async () => {
@@ -294,49 +766,12 @@ describe("express", { concurrency: true }, () => {
     ];
     for (const [status, middleware] of wrong) {
       const run = () => assert.fail("it ran");
-      const server = http.createServer((request, response) => middleware(request, response, run));
-      server.listen(0, "127.0.0.1");
-      await new Promise((ready) => server.once("listening", ready));
-      const answer = await send(`http://127.0.0.1:${(server.address() as AddressInfo).port}`, { key: "away" });
+      const url = await listen((request, response) => middleware(request, response, run));
+      const answer = await send(url, { key: "away" });
       assert.equal(answer.status, status);
       assert.doesNotMatch(answer.body, /127\.0\.0\.1|reading/, "callers must not see internal errors");
-      server.close();
-      server.closeAllConnections();
     }
     assert.throws(() => client.idempotent({} as any), InvalidError);
+    assert.throws(() => idempotent({ maxBody: "1mb" as any }), InvalidError);
   });
-});
-
-test("fastify: responses, streams, files and errors", async () => {
-  const shop = fastify();
-  after(() => shop.close());
-  const preHandler = client.idempotent({ caller: (request) => request.headers.user });
-  shop.post("/pay", { preHandler }, async (request, reply) => {
-    reply.code(201).header("location", "/payments/1");
-    return { payment: count("fastify"), of: request.body };
-  });
-  shop.post("/file", { preHandler }, (_, reply) => reply.type("text/plain").send(createReadStream(file)));
-  shop.post("/fails", { preHandler }, async () => {
-    count("fastify-fails");
-    throw new Error("in the middle");
-  });
-  const url = await shop.listen({ port: 0, host: "127.0.0.1" });
-  const first = await send(`${url}/pay`, { key: "f1", json: { euros: 1 } });
-  for (let times = 0; times < 3; times++) {
-    const again = await send(`${url}/pay`, { key: "f1", json: { euros: 1 } });
-    assert.deepEqual([again.status, again.body, again.isReplayed], [201, first.body, true]);
-    assert.equal(again.headers.get("location"), "/payments/1");
-  }
-  assert.equal((await send(`${url}/pay`, { key: "f1", json: { euros: 2 } })).status, 422);
-  assert.equal((await send(`${url}/pay`, { json: {} })).status, 400);
-  const bytes = (await send(`${url}/file`, { key: "f2" })).body;
-  assert.equal(bytes.length, 200_000);
-  const again = await send(`${url}/file`, { key: "f2" });
-  assert(again.isReplayed && again.body === bytes);
-  assert.equal((await send(`${url}/fails`, { key: "f3" })).status, 500);
-  assert.equal((await send(`${url}/fails`, { key: "f3" })).status, 409);
-  assert.equal(ran["fastify-fails"], 1);
-  const headers = { user: "ann", "idempotency-key": "f4" };
-  const injected = () => shop.inject({ method: "POST", url: "/pay", headers, payload: { euros: 1 } });
-  assert.equal((await injected()).body, (await injected()).body);
 });

@@ -1,0 +1,173 @@
+// Access to the bytes of a request and its response, as a proxy would have it.
+//
+// Middleware runs in the middle of a stack. A parser before it has consumed the request, and what
+// the parser left may be equal for different requests. Middleware before it may wrap `end` to
+// commit a transaction, and turn a 201 into a 500. So this module starts earlier: Node.js announces
+// each request on a diagnostics channel before the application sees it. If the request may have a
+// key, we keep its body, and we are the first to wrap the methods of its response. Our wrappers
+// are therefore the last to be called.
+//
+// Requests that no server has received (`fastify.inject`, serverless adapters) are not announced.
+// They are intercepted when they reach the middleware.
+
+import { subscribe } from "node:diagnostics_channel";
+import { once } from "node:events";
+import type { IncomingMessage, OutgoingHttpHeader, ServerResponse } from "node:http";
+
+import { InvalidError } from "./errors.js";
+
+export const SAFE_METHODS = ["GET", "HEAD", "OPTIONS", "TRACE"];
+export const KEY_HEADERS = ["idempotency-key", "x-idempotency-key"];
+
+export class BodyTooLargeError extends Error {}
+export class BodyIncompleteError extends Error {}
+
+const METHODS = ["writeHead", "flushHeaders", "write", "end", "destroy"] as const;
+type Methods = Record<(typeof METHODS)[number], (...args: any[]) => any>;
+
+export interface Interceptor {
+  /** The methods that really send the response. */
+  readonly original: Methods;
+  /** The methods that are called instead, after all wrappers of other middleware. */
+  overrides: Partial<Methods>;
+}
+
+const interceptors = new WeakMap<ServerResponse, Interceptor>();
+/** For each announced request, a function that waits for the rest of its body. */
+const bodies = new WeakMap<IncomingMessage, () => Promise<Buffer>>();
+/** What the middleware of this process needs, taken together. */
+let demand: { maxBody: number; hasCustomKey: boolean } | undefined;
+
+/** Intercepts all future requests that may have a key. A custom key can be in any request. */
+export function interceptRequests(maxBody: number, hasCustomKey: boolean): void {
+  if (demand === undefined) subscribe("http.server.request.start", onRequest);
+  demand = { maxBody: Math.max(maxBody, demand?.maxBody ?? 0), hasCustomKey: hasCustomKey || !!demand?.hasCustomKey };
+}
+
+function onRequest(event: unknown): void {
+  const { request, response } = event as { request: IncomingMessage; response: ServerResponse };
+  if (demand === undefined || SAFE_METHODS.includes(request.method ?? "")) return;
+  if (!demand.hasCustomKey && !KEY_HEADERS.some((name) => name in request.headers)) return;
+  interceptorOf(response);
+  if (declaredLength(request) > demand.maxBody) return;
+  bodies.set(request, observeBody(request, demand.maxBody));
+}
+
+export function interceptorOf(response: ServerResponse): Interceptor {
+  const known = interceptors.get(response);
+  if (known) return known;
+  const interceptor: Interceptor = { original: {} as Methods, overrides: {} };
+  for (const name of METHODS) {
+    const own = Object.hasOwn(response, name) ? response[name] : undefined;
+    // Express replaces the prototype later.
+    interceptor.original[name] = (...args) => (own ?? Object.getPrototypeOf(response)[name]).apply(response, args);
+    response[name] = (...args: unknown[]) => (interceptor.overrides[name] ?? interceptor.original[name])(...args);
+  }
+  interceptors.set(response, interceptor);
+  return interceptor;
+}
+
+/** Sets the headers among the arguments of `writeHead`, and returns the other arguments. */
+export function applyHeaders(response: ServerResponse, [status, ...rest]: unknown[]): [number, ...string[]] {
+  const headers = rest.find((it) => typeof it === "object" && it !== null) ?? {};
+  const list = (Array.isArray(headers) ? headers : Object.entries(headers)) as unknown[];
+  const pairs = Array.isArray(list[0]) ? list : list.flatMap((name, at) => (at % 2 ? [] : [[name, list[at + 1]]]));
+  const seen = new Set<string>();
+  for (const [name, value] of pairs as [string, OutgoingHttpHeader][]) {
+    if (seen.has(name.toLowerCase())) response.appendHeader(name, value as string);
+    else response.setHeader(name, value);
+    seen.add(name.toLowerCase());
+  }
+  return typeof rest[0] === "string" ? [Number(status), rest[0]] : [Number(status)];
+}
+
+/**
+ * Returns the body as the client sent it, and leaves it readable for the route. `request` is the
+ * framework's object for `message`.
+ */
+export async function bodyOf(request: unknown, message: IncomingMessage, maxBody: number): Promise<Buffer> {
+  if (declaredLength(message) > maxBody) throw new BodyTooLargeError();
+  const observed = bodies.get(message);
+  bodies.delete(message);
+  const isUnread = !message.readableDidRead && !message.readableFlowing;
+  const body = await (observed?.() ?? (isUnread ? peek(message, maxBody) : savedBody(request, message)));
+  if (body.length > maxBody) throw new BodyTooLargeError();
+  return body;
+}
+
+const declaredLength = (message: IncomingMessage) => Number(message.headers["content-length"]);
+
+/** Keeps what the HTTP parser pushes into the stream. Readers of the stream do not notice this. */
+function observeBody(message: IncomingMessage, maxBody: number): () => Promise<Buffer> {
+  const { push } = message;
+  const parts: Buffer[] = [];
+  let size = 0;
+  let onProgress: (() => void) | undefined;
+  message.push = (part: Buffer | null, encoding) => {
+    size += part?.length ?? 0;
+    if (size > maxBody) parts.length = 0;
+    else if (part) parts.push(part);
+    const wantsMore = push.call(message, part, encoding);
+    onProgress?.();
+    // While we wait for the whole body, it must arrive even if nothing reads it yet.
+    return wantsMore || onProgress !== undefined;
+  };
+  return () =>
+    new Promise<Buffer>((resolve, reject) => {
+      const check = () => {
+        if (size > maxBody) reject(new BodyTooLargeError());
+        else if (message.complete) resolve(Buffer.concat(parts.splice(0)));
+        else if (message.destroyed) reject(new BodyIncompleteError());
+        else return;
+        onProgress = undefined;
+        message.off("close", check);
+      };
+      onProgress = check;
+      message.on("close", check);
+      // The socket was paused if the buffer of the stream was full.
+      if (!message.complete) message._read(0);
+      check();
+    });
+}
+
+/** Reads a body that nothing has read yet, and puts it back. */
+async function peek(message: IncomingMessage, maxBody: number): Promise<Buffer> {
+  // Injected requests have no `complete`, and after the `end` event it is too late to put it back.
+  const isComplete = () => message.complete || (message as any)._readableState.ended;
+  const parts: Buffer[] = [];
+  let size = 0;
+  for (;;) {
+    const part = message.read() as Buffer | null;
+    if (part !== null) {
+      parts.push(part);
+      size += part.length;
+      if (size > maxBody) throw new BodyTooLargeError();
+    } else if (message.destroyed && !message.readableEnded) {
+      throw new BodyIncompleteError();
+    } else if (isComplete()) {
+      break;
+    } else {
+      const received = new AbortController();
+      const events = ["readable", "close"].map((event) => once(message, event, { signal: received.signal }));
+      await Promise.race(events).catch(() => {});
+      received.abort();
+    }
+  }
+  const whole = Buffer.concat(parts);
+  if (whole.length > 0) message.unshift(whole);
+  return whole;
+}
+
+/** The body of a request that was not announced, and that a parser has consumed. */
+function savedBody(request: any, message: any): Buffer {
+  if (message.readableEnded && !message.readableDidRead) return Buffer.alloc(0);
+  // `fastify.inject` keeps its payload. `rawBody` is a convention of platforms and plugins.
+  const copies = [message._lightMyRequest?.payload, request.rawBody, message.rawBody];
+  const saved = copies.find((it) => typeof it === "string" || it instanceof Uint8Array);
+  if (saved !== undefined) return Buffer.from(saved);
+  throw new InvalidError(
+    "idempotent: a parser has consumed the body of this request, so it cannot be compared with a retry. Create " +
+      "the middleware before the server starts. Without a Node.js server, put it before the parser, or let the " +
+      "parser save the bytes in `request.rawBody`",
+  );
+}

@@ -1,0 +1,292 @@
+// Records the response that a client receives, and ends the attempt with it.
+//
+// Everything is sent as soon as it is written, except for the bytes that complete the response.
+// These wait until it is stored, so a client that has a response gets the same one for a retry.
+//
+// If the client disconnects, the response is detached from its socket. The route does not notice,
+// runs to its end, and a retry gets its response.
+
+import { createHash } from "node:crypto";
+import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
+import type { Socket } from "node:net";
+import { inspect } from "node:util";
+
+import { type Attempt, BODY_BYTES_MAX } from "./attempt.js";
+import type { Body } from "./calls.js";
+import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./content.js";
+import { FencedError } from "./errors.js";
+import { applyHeaders, interceptorOf } from "./intercept.js";
+
+/** How long a client waits until its response is stored. After that, it would only retry. */
+const STORE_MS = 5000;
+/** How long a route may continue without its client before it learns about the disconnect. */
+const RUN_MAX_MS = 3_600_000;
+/** With this header, a route decides itself whether its response is `final` or `retryable`. */
+const OUTCOME = "idempotency-outcome";
+
+export interface RecordOptions {
+  /** The headers that earlier middleware has set. It will set them again for a retry. */
+  earlierHeaders: Map<string, string>;
+  hasForgeryToken: boolean;
+  /** After this time without a client and without progress, the outcome counts as unknown. */
+  idleMs: number;
+  /** Commits that may end after the response, and whether they succeed. The route may add more. */
+  commits: Promise<boolean>[];
+}
+
+interface Head {
+  status: number;
+  headers: OutgoingHttpHeaders;
+  outcome: unknown;
+  /** The length of the body, or `Infinity` if only its end will tell. */
+  length: number;
+}
+
+export function hasBody(status: number): boolean {
+  return status !== 204 && status !== 304;
+}
+
+export function warn(message: string): void {
+  process.emitWarning(message, "TenureWarning");
+}
+
+export function record(message: IncomingMessage, response: ServerResponse, attempt: Attempt, options: RecordOptions) {
+  const socket = message.socket;
+  const interceptor = interceptorOf(response);
+  const { original } = interceptor;
+  const hash = createHash("sha256");
+  const parts: Buffer[] = [];
+  let size = 0;
+  let head: Head | undefined;
+  /** The client could have the whole response. That may be before the route calls `end`. */
+  let isComplete = false;
+  /** The calls that wait until the response is stored. */
+  let delayed: (() => void)[] | undefined;
+  let [hasLeft, isDetached, isRequestLost] = [false, false, false];
+  let idleTimer: NodeJS.Timeout | undefined;
+  let runTimer: NodeJS.Timeout | undefined;
+
+  const send = (call: () => void) => void (delayed ? delayed.push(call) : call());
+  const report = (name: string, value: boolean) => Object.defineProperty(response, name, { value, configurable: true });
+  const markUnknown = () => void attempt.fail("unknown").catch(() => {});
+  /** A response that comes even later is still stored, unless someone has decided by then. */
+  const watchIdle = () => (idleTimer ??= setTimeout(markUnknown, options.idleMs).unref());
+  const stopIntercepting = () => {
+    interceptor.overrides = {};
+    socket.off("close", onSocketClose);
+    clearTimeout(runTimer);
+  };
+
+  const currentHead = (status: number): Head => {
+    const headers = response.getHeaders();
+    const length = hasBody(status) ? Number(headers["content-length"] ?? Infinity) : 0;
+    return { status, headers, outcome: headers[OUTCOME], length };
+  };
+  const ensureHead = (): Head => {
+    // This goes through the wrappers of other middleware, which may add headers.
+    if (!response.headersSent) response.writeHead(response.statusCode);
+    return (head ??= currentHead(response.statusCode));
+  };
+  const keep = (chunk: Buffer) => {
+    if (isComplete) return;
+    const part = chunk.subarray(0, ensureHead().length - size);
+    hash.update(part);
+    size += part.length;
+    if (size <= BODY_BYTES_MAX) parts.push(part);
+    else parts.length = 0;
+    idleTimer?.refresh();
+  };
+
+  /** Returns whether the client may get the response: another attempt may have a different one. */
+  const store = async ({ status, headers, outcome, length }: Head): Promise<boolean> => {
+    let verdict = verdictOf(status, outcome, options.hasForgeryToken);
+    // A parser behind this middleware refuses a request whose body was dropped with its connection.
+    if (verdict === "store" && isRequestLost && status === 400) verdict = "release";
+    // A status that changes after it was written is a commit that failed too late to say so.
+    if (response.statusCode !== status || (length !== Infinity && size < length)) verdict = "unknown";
+    // The route may call `storeAfter` right after it has responded.
+    await undefined;
+    if (options.commits.length > 0) {
+      // A commit may wait for the response to be sent.
+      release(true);
+      watchIdle();
+      if ((await Promise.all(options.commits)).includes(false) && verdict === "store") verdict = "unknown";
+    }
+    clearTimeout(idleTimer);
+    const body = Buffer.concat(parts).toString("base64");
+    const content =
+      size <= BODY_BYTES_MAX
+        ? { headers: storedHeaders(headers, options.earlierHeaders), body_bytes: body }
+        : { not_retained: { size, sha256: hash.digest("base64") } };
+    return settle(attempt, verdict, outcome, {
+      status,
+      // A corrected request may use the key, and so may a request after a login.
+      replaceable: (status >= 400 && status < 500) || leadsToLogin(status, String(headers.location)),
+      ...content,
+    });
+  };
+
+  const complete = () => {
+    if (isComplete) return;
+    isComplete = true;
+    delayed = [];
+    // Express destroys the socket if a route throws after it has responded. Without this
+    // middleware, the response would be on its way by then.
+    const { destroy } = socket;
+    socket.destroy = (error) => {
+      if (error || !socket.writable || !delayed) return destroy.call(socket, error);
+      delayed.push(() => setImmediate(() => socket.destroy()));
+      return socket;
+    };
+    const timer = setTimeout(release, STORE_MS, true);
+    void store(ensureHead()).then((isOurs) => {
+      clearTimeout(timer);
+      release(isOurs);
+    });
+  };
+
+  const release = (isOurs: boolean) => {
+    const calls = delayed;
+    if (!calls) return;
+    delayed = undefined;
+    delete (socket as Partial<Socket>).destroy;
+    if (isOurs) calls.forEach((call) => call());
+    else abort();
+  };
+
+  /** Ends a response that will never be complete. */
+  const abort = (error?: Error) => {
+    if (!isComplete) {
+      clearTimeout(idleTimer);
+      markUnknown();
+    }
+    stopIntercepting();
+    original.destroy(error);
+    if (isDetached) process.nextTick(() => response.emit("close"));
+  };
+
+  const onSocketClose = () => {
+    if (isComplete && !delayed) return stopIntercepting();
+    // The application has closed it, as Express does if a route throws in the middle of a response.
+    const isBroken = head && !isComplete && !socket.readableEnded && !(socket.errored && "syscall" in socket.errored);
+    if (isBroken) return abort();
+    hasLeft = true;
+    isRequestLost = message.readableLength > 0;
+    // A pipelined response may not have the socket yet.
+    isDetached = response.socket === socket;
+    if (isDetached) {
+      response.detachSocket(socket);
+      // Node.js would detach it again at its end.
+      response.detachSocket = () => {};
+    }
+    // The route may have noticed the disconnect in another way, and may never end its response.
+    if (!isComplete) watchIdle();
+    runTimer = setTimeout(abort, RUN_MAX_MS).unref();
+    report("writableNeedDrain", false);
+    response.emit("drain");
+  };
+  socket.prependListener("close", onSocketClose);
+  response.once("finish", () => {
+    // Code that calls the methods of the prototype can end a response without us.
+    if (!isComplete) markUnknown();
+    stopIntercepting();
+  });
+
+  interceptor.overrides = {
+    writeHead(...args) {
+      if (response.headersSent) return original.writeHead(...args);
+      const rest = applyHeaders(response, args);
+      const written = currentHead(rest[0]);
+      response.removeHeader(OUTCOME);
+      original.writeHead(...rest);
+      head = written;
+      return response;
+    },
+
+    flushHeaders() {
+      if (ensureHead().length === 0) complete();
+      send(() => hasLeft || original.flushHeaders());
+    },
+
+    write(...args) {
+      const chunk = bytesOf(args);
+      // Node.js has the right error for it.
+      if (!chunk) return original.write(...args);
+      keep(chunk);
+      const { status, length } = ensureHead();
+      if (hasBody(status) && size >= length) complete();
+      const write = () => (hasLeft ? discard(args) : original.write(...args));
+      if (!delayed) return write();
+      delayed.push(write);
+      return true;
+    },
+
+    end(...args) {
+      if (response.writableEnded) return response;
+      const chunk = args[0] && typeof args[0] !== "function" ? bytesOf(args) : Buffer.alloc(0);
+      if (!chunk) return original.end(...args);
+      const isFramed = ["content-length", "transfer-encoding", "trailer"].some((name) => response.hasHeader(name));
+      // Node.js would do this in `end`, but we need the final headers before that.
+      if (!response.headersSent && !isFramed && hasBody(response.statusCode)) {
+        response.setHeader("content-length", chunk.length);
+      }
+      keep(chunk);
+      // Frameworks read this to avoid a second response.
+      report("writableEnded", true);
+      complete();
+      send(() => {
+        stopIntercepting();
+        delete (response as { writableEnded?: boolean }).writableEnded;
+        if (!hasLeft) return void original.end(...args);
+        report("writableEnded", true);
+        report("writableFinished", true);
+        discard(args);
+        if (isDetached) process.nextTick(() => response.emit("finish"));
+      });
+      return response;
+    },
+
+    destroy(error) {
+      if (delayed) delayed.push(() => setImmediate(() => response.destroy(error)));
+      else abort(error);
+      return response;
+    },
+  };
+}
+
+/** Copies the chunk among the arguments of `write` or `end`, because routes reuse their buffers. */
+function bytesOf([chunk, encoding]: unknown[]): Buffer | undefined {
+  if (chunk instanceof Uint8Array) return Buffer.from(chunk);
+  if (typeof chunk !== "string") return undefined;
+  return Buffer.from(chunk, typeof encoding === "string" ? (encoding as BufferEncoding) : "utf8");
+}
+
+/** Accepts the arguments of a `write` that no client will get. */
+export function discard(args: unknown[]): true {
+  const callback = args.find((it) => typeof it === "function") as (() => void) | undefined;
+  if (callback) process.nextTick(callback);
+  return true;
+}
+
+/** Returns false if another attempt has replaced this one. */
+async function settle(attempt: Attempt, verdict: Verdict, outcome: unknown, result: Body): Promise<boolean> {
+  try {
+    if (verdict === "store") await attempt.complete(result);
+    else if (verdict === "unknown") await attempt.fail("unknown");
+    // A route that sets the header may have done a part of the work.
+    else await attempt.fail(outcome === "retryable" ? "retryable" : "nothing_ran");
+  } catch (error) {
+    if (error instanceof FencedError) return false;
+    warn(`a response was not stored: ${inspect(error)}`);
+  }
+  return true;
+}
+
+function storedHeaders(headers: OutgoingHttpHeaders, earlier: Map<string, string>): { name: string; value: string }[] {
+  return Object.entries(headers).flatMap(([name, values]) => {
+    // Headers such as `content-security-policy` with its nonce belong to this very body.
+    const isSetAgain = earlier.get(name) === String(values) && !name.startsWith("content-");
+    if (isSetAgain || name === OUTCOME || NOT_STORED_HEADERS.includes(name)) return [];
+    return [values].flat().map((value) => ({ name, value: String(value) }));
+  });
+}
