@@ -137,7 +137,7 @@ describe("recipes", { concurrency: true }, () => {
     const scope = "shop ann POST /charges";
     await client.change("idempotency:reconcile", { scope, key: "order-2", complete: result });
     assert.deepEqual(await buy("order-2", "1881"), result);
-    assert.deepEqual(lines("charges.log"), ["charged 4242", "charged 1881"]);
+    assert.match(lines("charges.log").join(), /^charged 4242 (\S+),charged 1881 (?!\1$)\S+$/);
   });
 
   test("cron once: one of three machines makes the report, even if the first one dies", async () => {
