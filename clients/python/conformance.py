@@ -62,10 +62,16 @@ def once(a: Args) -> Any:
         time.sleep(a["work_ms"] / 1000)
         if a.get("unknown"):
             raise tenure.Unknown("the scenario wants this error")
-        return str(a["result"])
+        return str(a["result"]) * int(a.get("repeat", 1))
 
-    done = client.once(a["key"], work, ttl=a["ttl_ms"] / 1000, on_death=a["on_death"])
-    return {"result": done.text, "ran": done.ran}
+    ttl, retention = a["ttl_ms"] / 1000, a["retention_ms"] / 1000 if "retention_ms" in a else None
+    done = client.once(a["key"], work, ttl=ttl, on_death=a["on_death"], retention=retention)
+    return {"result": done.result, "ran": done.ran, "unconfirmed": done.unconfirmed}
+
+
+def once_json(a: Args) -> Any:
+    done = client.once(a["key"], lambda attempt: a["result"])
+    return {"result": done.result, "ran": done.ran}
 
 
 class Work:
@@ -138,6 +144,7 @@ CALLS: Dict[str, Callable[[Args], Any]] = {
     "counter.add": lambda a: {"value": client.add(a["name"], a["by"], timeout=timeout(a))},
     "txn": txn,
     "once": once,
+    "once.json": once_json,
     "idempotent": idempotent,
     "enqueue": lambda a: {"id": client.enqueue(a["queue"], a["body"])},
     "work": Work,
@@ -185,6 +192,9 @@ def run(call: Args) -> Any:
     except tenure.Refused as error:
         facts = {"kind": "refused", "code": error.code, "facts": dict(error.facts)}
         return {"error": {**facts, "detail": error.detail}}
+    except tenure.Failed as error:
+        output = (error.output or b"").decode()
+        return {"error": {"kind": "failed", "status": error.status, "output": output}}
     except tenure.Error as error:
         return {"error": {"kind": type(error).__name__.lower(), "detail": str(error)}}
     if "as" in call:

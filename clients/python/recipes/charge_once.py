@@ -11,4 +11,4 @@ done = tenure.once(
     wait=60,
     on_death="retry",
 )
-print(done.text)
+print(done.result)

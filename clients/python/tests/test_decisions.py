@@ -27,8 +27,8 @@ from tenure._content import (
 )
 from tenure._core import Core, _Loop
 from tenure._errors import may_have_happened
+from tenure._keys import key_text
 from tenure._lease import Lease
-from tenure._once import _text
 from tenure._requests import Numbers
 from tenure._steps import Answer, Ask, NoAnswer, Pause, Steps
 
@@ -269,7 +269,7 @@ def test_the_environment_says_who_asks(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_the_separators_in_the_fields_of_a_key_are_escaped() -> None:
-    assert _text({"to": "a,b=50%", "n,=": 7}) == "to=a%2Cb%3D50%25,n%2C%3D=7"
+    assert key_text({"to": "a,b=50%", "n,=": 7}) == "to=a%2Cb%3D50%25,n%2C%3D=7"
 
 
 def test_keys_scopes_and_fingerprints_are_those_of_all_clients() -> None:

@@ -420,7 +420,7 @@ def test_an_effect_that_may_have_happened_can_count_as_done(
     with pytest.raises(tenure.Unknown):
         client.once(f"mail={name}", sends, on_death="skip")
     done = client.once(f"mail={name}", lambda _: pytest.fail("twice"), on_death="skip")
-    assert (done.result, done.ran, done.unconfirmed) == (b"", False, True)
+    assert (done.result, done.ran, done.unconfirmed) == (None, False, True)
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")

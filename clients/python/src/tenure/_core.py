@@ -100,8 +100,8 @@ _INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA")
 
 def milliseconds(seconds: float, what: str) -> int:
     """Converts a duration for the API."""
-    if not 0 <= seconds < 1e9:
-        raise Invalid(f"{what} is {seconds} s: it must be 0 or more, and less than 1e9")
+    if not 0 <= seconds < 4e9:
+        raise Invalid(f"{what} is {seconds} s: it must be 0 or more, and less than 4e9")
     return round(seconds * 1000)
 
 

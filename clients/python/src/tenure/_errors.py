@@ -34,6 +34,24 @@ class Lost(Error):
     """This process must stop: its session, lock, job or attempt has ended."""
 
 
+class Failed(Error):
+    """The work of this key has run before, and its failure is stored. It does not run again."""
+
+    def __init__(self, key: str, status: int, output: Optional[bytes]) -> None:
+        super().__init__(key, status, output)
+        self.key = key
+        self.status = status
+        """The exit code of the command, or the status that a program has stored."""
+        self.output = output
+        """What the work printed or returned, or `None` if that was not retained."""
+
+    def __str__(self) -> str:
+        return (
+            f"`{self.key}` has run before, and failed with status {self.status}. "
+            "To run it again, remove its record with `tenure once delete`"
+        )
+
+
 class Refused(Error):
     """A server refused the call."""
 
@@ -107,7 +125,7 @@ class NeedsReconcile(Refused):
 
 
 class NotRetained(Refused):
-    """The work is done, but its result is no longer stored."""
+    """The work is done, but its result was not stored, or is no longer."""
 
 
 class Deadlock(Refused):

@@ -7,6 +7,7 @@ from typing import Any, List, Mapping, Optional, Sequence, Union
 
 from ._core import Json, named, payload, read_payload
 from ._errors import NotFound, Unavailable, Unknown
+from ._keys import with_checked_keys
 from ._locks import GrantBase
 from ._session import SessionBase
 from ._steps import HasCore, Steps
@@ -143,7 +144,7 @@ class Txn:
         self._body: Json = {"requires": [], "compares": [], "then": [], "otherwise": []}
 
     def _with(self, part: str, one: Json) -> Txn:
-        self._body[part].append(one)
+        self._body[part].append(with_checked_keys(one))
         return self
 
     # Conditions. If one is not met, `otherwise` runs, and the result is false.

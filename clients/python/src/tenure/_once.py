@@ -11,48 +11,74 @@ idempotency keys, send it `Attempt.effect_key`.
 from __future__ import annotations
 
 import contextlib
+import json
 import logging
-from dataclasses import dataclass
-from typing import Awaitable, Callable, Literal, Mapping, Optional, Union
+from typing import Any, Callable, Literal, Optional, Union
 
-from ._core import Core, Json, milliseconds, payload, read_payload
+from ._core import Core, Json, milliseconds, read_payload
 from ._errors import (
     Error,
+    Failed,
     InFlight,
     Invalid,
+    NotRetained,
     Refused,
     Unavailable,
     Unknown,
     may_have_happened,
     refused,
 )
+from ._keys import Key, key_text
 from ._lease import Lease, now
 from ._requests import Request
+from ._results import RESULT_BYTES_MAX as RESULT_BYTES_MAX
+from ._results import decode, encode
 from ._session import TTL, process
 from ._steps import Do, HasCore, Pause, Steps, has_run
 
 log = logging.getLogger("tenure")
 
-Result = Union[str, bytes, None]
-Key = Union[str, Mapping[str, object]]
-# The service stores no larger one.
-RESULT_BYTES_MAX = 256 << 10
+# A hundred years, the longest retention that the service accepts.
+FOREVER_MS = 3_155_760_000_000
 
 
-@dataclass(frozen=True)
 class Once:
     """The outcome of `once`."""
 
-    result: bytes
-    """What the work returned, in this call or in an earlier one."""
-    ran: bool
-    """This call did the work."""
-    unconfirmed: bool = False
-    """With `on_death="skip"`: the process that began the work died, so it may not be done."""
+    def __init__(
+        self,
+        result: object = None,
+        *,
+        ran: bool = False,
+        unconfirmed: bool = False,
+        missing: Optional[NotRetained] = None,
+    ) -> None:
+        self._result, self._missing = result, missing
+        self.ran = ran
+        """This call did the work."""
+        self.unconfirmed = unconfirmed
+        """With `on_death="skip"`: the process that began the work died, so it may not be done.
+        The result is then `None`."""
+
+    @property
+    def result(self) -> Any:
+        """What the work returned, in this call or in an earlier one. Raises `NotRetained` if an
+        earlier call could not store it."""
+        if self._missing is not None:
+            raise self._missing
+        return self._result
 
     @property
     def text(self) -> str:
-        return self.result.decode()
+        """The result as text. Values other than text, bytes and `None` are written as JSON."""
+        result = self.result
+        if isinstance(result, (bytes, bytearray)):
+            return result.decode()
+        return result if isinstance(result, str) else "" if result is None else json.dumps(result)
+
+    def __repr__(self) -> str:
+        result = "<not retained>" if self._missing else repr(self._result)
+        return f"Once(result={result}, ran={self.ran}, unconfirmed={self.unconfirmed})"
 
 
 class Attempt:
@@ -131,39 +157,53 @@ def end(attempt: Attempt, call: str, outcome: Json, patience: float = 0) -> Step
 def once(
     on: HasCore,
     key: Key,
-    work: Callable[[Attempt], Union[Result, Awaitable[Result]]],
+    work: Callable[[Attempt], object],
     *,
     ttl: float = TTL,
     wait: float = 0,
     on_death: Literal["ask", "retry", "skip"] = "ask",
+    retention: Optional[float] = None,
 ) -> Steps[Once]:
     """Does `work` unless it was done before, and returns its result in both cases:
 
         tenure.once({"mail": "welcome", "user": user.id}, lambda attempt: send(user))
 
-    key: names the work, as text or by its fields.
-    work: gets an `Attempt`, and returns text, bytes or nothing. Of more than 256 KiB, only the fact
-    that the work is done is stored. If it raises, the next caller may try again. Raise `Unknown` if
-    the work may have been done, for example after a timeout: then `on_death` decides.
+    key: names the work: text, an integer, a UUID, or fields with such values. A key that looks like
+    a mistake, such as `user-None`, raises `Invalid`.
+    work: gets an `Attempt`, and returns bytes, or up to 256 KiB of anything that JSON can hold.
+    Every caller gets the stored form, in which a tuple is a list. Other results are not stored, but
+    the work counts as done. If it raises, the next caller may try again. Raise `Unknown` if the
+    work may have been done, for example after a timeout: then `on_death` decides.
     ttl: how soon others notice that this process has died: 1 s to an hour.
     wait: how long to wait while another caller does the work. After that, `InFlight` is raised.
     on_death: what the next caller gets if this process dies, so that it is unknown whether the work
     was done. `ask`: `NeedsReconcile`, until someone has checked and decided. `retry`: it does the
     work, perhaps for the second time. `skip`: the work counts as done, and perhaps never was.
+    retention: how many seconds the key is remembered: at least 60, or `math.inf`. The default is 30
+    days. A later call can extend it, but not shorten it.
+
+    Raises `Failed` if a failure is stored under the key, as `tenure once` does for a command.
     """
     if on_death not in ("ask", "retry", "skip"):
         raise Invalid(f"on_death is `{on_death}`: use ask, retry or skip")
     core, until = on._core, now() + wait
-    body = {
-        "key": _text(key),
+    body: Json = {
+        "key": key_text(key),
         "note": process(),
         "attempt_ttl_ms": milliseconds(ttl, "ttl"),
         "on_death": on_death.upper(),
     }
+    if retention is not None:
+        is_forever = retention * 1000 >= FOREVER_MS
+        body["retention_ms"] = FOREVER_MS if is_forever else milliseconds(retention, "retention")
     while True:
         try:
             begun = yield from begin(core, body)
             break
+        except NotRetained as error:
+            if error.facts.get("failed") == "true":
+                raise Failed(body["key"], error.number("status"), None) from None
+            return Once(missing=error)
         except InFlight as error:
             left = until - now()
             if left <= 0:
@@ -171,7 +211,10 @@ def once(
             pause = min(max(error.retry_after, 0.1), left)
         yield Pause(pause)
     if not isinstance(begun, Attempt):
-        return Once(read_payload(begun["result"], "body"), False, begun["unconfirmed"])
+        stored = begun["result"]
+        if begun["failed"]:
+            raise Failed(body["key"], stored["status"], read_payload(stored, "body"))
+        return Once(unconfirmed=True) if begun["unconfirmed"] else Once(decode(stored))
     attempt = begun
     try:
         result = has_run((yield Do(lambda: work(attempt))))
@@ -181,38 +224,13 @@ def once(
             yield from end(attempt, "fail", {"retryable" if is_failure else "unknown": True})
         raise
     # The work is done, so this is stored even if its result cannot be.
-    value = _bytes(result)
-    stored = value if value is not None and len(value) <= RESULT_BYTES_MAX else b""
-    if stored != value:
-        why = "only text or bytes of up to 256 KiB are stored"
-        log.warning("`%s` is done, but its result is lost: %s", body["key"], why)
+    stored, why = encode(result)
+    if why is not None:
+        log.warning("`%s` is done, but later callers will not get its result: %s", body["key"], why)
     try:
         # Until the lease expires, no other attempt can begin.
         patience = attempt._lease.left()
-        yield from end(attempt, "complete", {"result": payload("body", stored)}, patience)
+        yield from end(attempt, "complete", {"result": stored}, patience)
     except Unavailable as error:
         raise Unknown(f"`{body['key']}` is done, but this is not stored yet: {error}") from error
-    return Once(value or b"", True)
-
-
-def _text(key: Key) -> str:
-    """The key as text. The fields may be in any order: the service sorts them."""
-    if isinstance(key, str):
-        return key
-    for name, value in key.items():
-        if value in (None, ""):
-            raise Invalid(f"the field `{name}` of the key is empty: is a variable not set?")
-    return ",".join(f"{_escaped(name)}={_escaped(value)}" for name, value in key.items())
-
-
-def _escaped(part: object) -> str:
-    return str(part).replace("%", "%25").replace(",", "%2C").replace("=", "%3D")
-
-
-def _bytes(result: object) -> Optional[bytes]:
-    """`None` for anything but text, bytes and `None`."""
-    if isinstance(result, str):
-        return result.encode(errors="replace")
-    if isinstance(result, (bytes, bytearray, memoryview)):
-        return bytes(result)
-    return b"" if result is None else None
+    return Once(result if why else decode(stored), ran=True)

@@ -22,6 +22,7 @@ from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
 
 from ._core import PAUSE_MIN, Core, Json, milliseconds, payload, read_payload
 from ._errors import Error, Invalid, Lost, TooMuch, Unavailable, Unknown
+from ._keys import Id, id_text
 from ._lease import Lease, now
 from ._session import process
 from ._steps import Do, HasCore, Pause, Steps, has_run
@@ -44,7 +45,7 @@ def enqueue(
     body: Union[str, bytes],
     *,
     delay: float = 0,
-    key: Optional[str] = None,
+    key: Optional[Id] = None,
     group: Optional[str] = None,
     priority: int = 0,
     headers: Optional[Dict[str, str]] = None,
@@ -54,6 +55,7 @@ def enqueue(
 
     delay: how many seconds to wait before the job may run.
     key: while a job with this key is not done, no second one is added, and its id is returned.
+    As in `once`, a key that looks like a mistake raises `Invalid`.
     group: jobs of the same group run one after the other, in order.
     priority: -8 to 7. Jobs with a higher priority run first.
     """
@@ -63,7 +65,8 @@ def enqueue(
         "priority": priority,
         "headers": headers or {},
     }
-    given = {"dedup_key": key, "group": group, "max_attempts": max_attempts}
+    dedup_key = None if key is None else id_text(key)
+    given = {"dedup_key": dedup_key, "group": group, "max_attempts": max_attempts}
     job.update({name: value for name, value in given.items() if value is not None})
     answer = yield from on._core.change("/v1/queues:enqueue", {"queue": queue, "jobs": [job]})
     return str(answer["jobs"][0]["id"])

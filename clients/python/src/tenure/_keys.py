@@ -1,0 +1,100 @@
+"""The keys that name work, and the mistakes that they often contain.
+
+A key that was built from a missing value is the same for everyone, so only the first customer is
+served. A key that contains an object's address or a set differs in each process, so the work runs
+again. Neither fails by itself, so such keys are refused before anything is sent.
+
+All clients follow the same rules: see `once_keys` in `tests/conformance/idempotency.json`.
+"""
+
+from __future__ import annotations
+
+import numbers
+import re
+from typing import Any, Mapping, Union
+from uuid import UUID
+
+from ._errors import Invalid
+
+Id = Union[str, int, UUID]
+Key = Union[Id, Mapping[str, Id]]
+
+_LETTER = r"[0-9A-Za-z\x80-\U0010ffff]"
+_GAP = r"[^0-9A-Za-z\x80-\U0010ffff]"
+# `not null` is matched first, so that its `null` is not taken for a missing value.
+_MISTAKE = re.compile(
+    rf"(?<!{_LETTER})(?:not{_GAP}+null"
+    rf"|(?P<missing>undefined|None|NaN|null)|(?P<address>0x[0-9a-fA-F]{{10,12}}))(?!{_LETTER})"
+)
+_FRAGMENTS = [
+    (re.compile(r"\[object | at 0x"), "an object was printed. Use its id"),
+    (re.compile(r"<nil>|%!"), "a value is missing"),
+    (re.compile(r"\$\{|\$\(|\{\{|^\$[A-Za-z]"), "a placeholder was not filled in"),
+    (re.compile(r"\{[^{}:]*, [^{}:]*\}"), "the order of a set varies. Sort and join its items"),
+]
+_EMPTY_FIELD = re.compile(r"(?:^|,)([a-z_. -]*)=\s*(?:,|$)")
+# The parts of a transaction whose `key` names work.
+_KEYED = ("record", "not_done", "idempotency_begin")
+
+
+def key_text(key: Key) -> str:
+    """Returns a key as text. Its fields may be in any order: the service sorts them."""
+    if not isinstance(key, Mapping):
+        return id_text(key)
+    if not key:
+        raise Invalid('the key has no fields: name the work, as in {"mail": "welcome", "user": 42}')
+    fields = (
+        (_text(name, "the name of a field"), _text(value, f"the field `{name}` of the key"))
+        for name, value in key.items()
+    )
+    return ",".join(f"{_escaped(name)}={_escaped(value)}" for name, value in fields)
+
+
+def id_text(key: Id) -> str:
+    """Returns a key that is a single value as text."""
+    text = _text(key, "the key")
+    empty = _EMPTY_FIELD.search(text)
+    if empty:
+        raise Invalid(f"the field `{empty[1].strip()}` of the key is empty: is a variable not set?")
+    return text
+
+
+def with_checked_keys(part: Any, name: str = "") -> Any:
+    """Returns a part of a transaction, with the keys of its work and of its jobs as text."""
+    if isinstance(part, (list, tuple)):
+        return [with_checked_keys(item) for item in part]
+    if not isinstance(part, Mapping) or name in ("headers", "metadata"):
+        return part
+    checked = {field: with_checked_keys(value, field) for field, value in part.items()}
+    if name in _KEYED:
+        checked["key"] = key_text(checked.get("key", ""))
+    if "dedup_key" in part:
+        checked["dedup_key"] = id_text(part["dedup_key"])
+    return checked
+
+
+def _text(value: object, what: str) -> str:
+    if isinstance(value, UUID):
+        return str(value)
+    if isinstance(value, numbers.Integral) and not isinstance(value, bool):
+        return str(int(value))
+    if value is None or (isinstance(value, str) and not value.strip()):
+        raise Invalid(f"{what} is empty: is a variable not set?")
+    if not isinstance(value, str):
+        hint = "its isoformat()" if hasattr(value, "isoformat") else "text, an integer or a UUID"
+        raise Invalid(f"{what} has the type {type(value).__name__}: use {hint}")
+    # `str()` would return the name of an enum, and not its value.
+    text = str.__str__(value)
+    for found in _MISTAKE.finditer(text):
+        if found["missing"]:
+            raise Invalid(f"{what} is `{text}`: `{found[0]}` suggests that a value is missing")
+        if found["address"]:
+            raise Invalid(f"{what} is `{text}`: it contains an object's address. Use its id")
+    for fragment, why in _FRAGMENTS:
+        if fragment.search(text):
+            raise Invalid(f"{what} is `{text}`: {why}")
+    return text
+
+
+def _escaped(text: str) -> str:
+    return text.replace("%", "%25").replace(",", "%2C").replace("=", "%3D")

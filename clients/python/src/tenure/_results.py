@@ -1,0 +1,74 @@
+"""How the result of `once` is stored, so that it keeps its type in every language.
+
+Text is stored without a header. Bytes and JSON have a `Content-Type`, and `None` is an empty body
+of the type JSON. So "42" stays text, and 42 stays a number.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import json
+from typing import Any, Dict, List, Optional, Tuple
+
+from ._core import Json, payload, read_payload
+
+# The service stores no larger one.
+RESULT_BYTES_MAX = 256 << 10
+JSON, BYTES = "application/json", "application/octet-stream"
+
+
+def encode(value: object) -> Tuple[Json, Optional[str]]:
+    """Returns a result for the API, and the reason if it cannot contain the value."""
+    try:
+        body, content_type = _serialize(value)
+    except Exception as error:
+        return _not_retained(b""), f"JSON cannot hold it ({error})"
+    if len(body) > RESULT_BYTES_MAX:
+        return _not_retained(body), f"it has {len(body)} bytes, and at most 256 KiB are stored"
+    headers = [{"name": "Content-Type", "value": content_type}] if content_type else []
+    return {**payload("body", body), "headers": headers}, None
+
+
+def decode(result: Json) -> Any:
+    """Returns the value of a stored result."""
+    body = read_payload(result, "body")
+    headers = {header["name"].lower(): header["value"] for header in result["headers"]}
+    content_type = headers.get("content-type", "").partition(";")[0].strip().lower()
+    if content_type == BYTES:
+        return body
+    if content_type == JSON:
+        # An operator may have stored anything.
+        with contextlib.suppress(ValueError):
+            return json.loads(body) if body else None
+    try:
+        return body.decode()
+    except UnicodeDecodeError:
+        return body
+
+
+def _serialize(value: object) -> Tuple[bytes, Optional[str]]:
+    if isinstance(value, (bytes, bytearray, memoryview)):
+        return bytes(value), BYTES
+    if isinstance(value, str):
+        # Only the escapes of JSON can hold lone surrogates.
+        with contextlib.suppress(UnicodeEncodeError):
+            return value.encode(), None
+    if value is None:
+        return b"", JSON
+    text = json.dumps(value, allow_nan=False, ensure_ascii=False, separators=(",", ":"))
+    json.loads(text, object_pairs_hook=_check_names)
+    return text.encode(errors="backslashreplace"), JSON
+
+
+def _check_names(pairs: List[Tuple[str, Any]]) -> Dict[str, Any]:
+    fields = dict(pairs)
+    if len(fields) < len(pairs):
+        raise ValueError("two keys of a dict are the same as text")
+    return fields
+
+
+def _not_retained(body: bytes) -> Json:
+    digest = base64.b64encode(hashlib.sha256(body).digest()).decode()
+    return {"not_retained": {"size": len(body), "sha256": digest}}
