@@ -48,12 +48,16 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     return { succeeded: (await client.transaction(transaction)).succeeded };
   },
 
-  once: ({ key, result, work_ms, ttl_ms, on_death, unknown }) =>
-    client.once(key, { ttl: ms(ttl_ms), onDeath: on_death }, async () => {
+  once: async ({ key, result, work_ms, ttl_ms, on_death, unknown, repeat, retention_ms }) => {
+    const options = { ttl: ms(ttl_ms), onDeath: on_death, retention: ms(retention_ms) };
+    const done = await client.once(key, options, async () => {
       await sleep(work_ms);
       if (unknown) throw new tenure.UnknownError("the effect", "the scenario wants this");
-      return result;
-    }),
+      return result.repeat(repeat ?? 1);
+    });
+    return { ...done, result: done.result };
+  },
+  "once.json": ({ key, result }) => client.once(key, () => result),
   idempotent: ({ key, caller, body, status, work_ms }) => pay({ key, caller, body, status, work_ms }),
 
   enqueue: async ({ queue, body }) => ({ id: await client.enqueue(queue, body) }),
@@ -122,6 +126,9 @@ function problem(error: unknown): object {
   if (error instanceof tenure.RefusedError) return { kind: "refused", code: error.code, facts: error.facts };
   if (error instanceof tenure.UnknownError) return { kind: "unknown" };
   if (error instanceof tenure.UnavailableError) return { kind: "unavailable" };
+  if (error instanceof tenure.FailedError) {
+    return { kind: "failed", status: error.status, output: Buffer.from(error.output ?? []).toString() };
+  }
   if (error instanceof tenure.LostError) return { kind: "lost" };
   if (error instanceof tenure.InvalidError) return { kind: "invalid" };
   throw error;

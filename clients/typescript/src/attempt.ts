@@ -31,6 +31,8 @@ interface Granted {
 /** The result of an earlier attempt. */
 export interface Replay {
   result: { status: number; headers: { name: string; value: string }[]; body?: string; body_bytes?: string };
+  failed: boolean;
+  unconfirmed: boolean;
   finished_ms: string;
   first_seen_ms: string;
 }

@@ -16,7 +16,8 @@ import {
 } from "./keys.js";
 import { idempotent, type IdempotentOptions, type Middleware } from "./middleware.js";
 import { Counter, Pool, type Reservation, reserved, type ReserveOptions } from "./numbers.js";
-import { type IdempotencyKey, once, type Once, type OnceOptions } from "./once.js";
+import { once, type Once, type OnceOptions } from "./once.js";
+import type { IdempotencyKey } from "./once-keys.js";
 import { enqueue, type EnqueueOptions, type Job, work, type WorkDone, type WorkerOptions } from "./queue.js";
 import { Session, type SessionOptions } from "./session.js";
 import { Settings, type SettingsOptions } from "./settings.js";
@@ -143,6 +144,9 @@ export class Client {
    * Runs `work` once for each key, on whichever machine calls this first, and returns its result to
    * every caller. If `work` throws, it counts as not done, and the next caller does it. If it may
    * have been done, as after a timeout, throw an `UnknownError`: then `onDeath` decides.
+   *
+   * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored under
+   * the key, as `tenure once` does for a command, this throws a `FailedError`.
    */
   once<T>(key: IdempotencyKey, options: OnceOptions, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   once<T>(key: IdempotencyKey, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;

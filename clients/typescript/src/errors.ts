@@ -68,6 +68,20 @@ export class LostError extends TenureError {
   }
 }
 
+/** The work of this key has run before, and its failure is stored. It does not run again. */
+export class FailedError extends TenureError {
+  constructor(
+    key: string,
+    /** The exit code of the command, or the status that a program has stored. */
+    readonly status: number,
+    /** What the work printed or returned; `undefined` if that was not retained. */
+    readonly output: Uint8Array | undefined,
+  ) {
+    const hint = "To run it again, remove its record with `tenure once delete`";
+    super("FAILED", `\`${key}\` has run before, and failed with status ${status}. ${hint}`);
+  }
+}
+
 /** @internal A refusal in the JSON of the API. */
 export interface Problem {
   code: string;
@@ -121,6 +135,8 @@ export class MismatchError extends RefusedError {}
 export class InFlightError extends RefusedError {}
 /** An earlier attempt died, and may have done the work. Someone has to check, and decide. */
 export class NeedsReconcileError extends RefusedError {}
+/** The work is done, but its result was not stored, or is no longer. */
+export class NotRetainedError extends RefusedError {}
 /** The session has ended. */
 export class SessionExpiredError extends RefusedError {}
 
@@ -133,10 +149,16 @@ const KINDS: Record<string, typeof RefusedError> = {
   MISMATCH: MismatchError,
   IN_FLIGHT: InFlightError,
   NEEDS_RECONCILE: NeedsReconcileError,
+  RESULT_NOT_RETAINED: NotRetainedError,
   SESSION_EXPIRED: SessionExpiredError,
 };
 
 /** @internal Creates the error for a refusal. */
 export function refused(problem: Problem): RefusedError {
   return new (KINDS[problem.code] ?? RefusedError)(problem);
+}
+
+/** @internal */
+export function warn(message: string): void {
+  process.emitWarning(message, "TenureWarning");
 }

@@ -4,6 +4,7 @@ export { Client } from "./client.js";
 export type { Duration, Wait } from "./duration.js";
 export {
   ConflictError,
+  FailedError,
   FencedError,
   HeldError,
   InFlightError,
@@ -12,6 +13,7 @@ export {
   MismatchError,
   NeedsReconcileError,
   NotFoundError,
+  NotRetainedError,
   RefusedError,
   SessionExpiredError,
   TenureError,
@@ -22,7 +24,8 @@ export { Held, type LockOptions } from "./held.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
 export { effectKey, type IdempotentOptions, type Middleware, storeAfter } from "./middleware.js";
 export { Counter, Pool, Reservation, type ReserveOptions } from "./numbers.js";
-export type { IdempotencyKey, Once, OnceOptions } from "./once.js";
+export type { Once, OnceOptions } from "./once.js";
+export type { IdempotencyKey } from "./once-keys.js";
 export { type EnqueueOptions, Job, JobError, type WorkDone, type WorkerOptions } from "./queue.js";
 export { Session, type SessionOptions } from "./session.js";
 export { Settings, type SettingsOptions } from "./settings.js";

@@ -1,21 +1,17 @@
 // Work that runs once for each key, on whichever machine begins it first.
 //
-// It is an attempt at an idempotency record, whose result is stored as JSON. Work in another system
-// can still happen twice: if the process dies before it can store the result, only that system
-// knows whether the work was done. So send it `attempt.effectKey`.
+// It is an attempt at an idempotency record, which stores its result. Work in another system can
+// still happen twice: if the process dies before it can store the result, only that system knows
+// whether the work was done. So send it `attempt.effectKey`.
 
-import { Attempt, begin, BODY_BYTES_MAX } from "./attempt.js";
+import { Attempt, begin, type Replay } from "./attempt.js";
 import type { Calls } from "./calls.js";
 import { type Duration, millisOr, type Wait, waitMillis } from "./duration.js";
-import { InvalidError, named, RefusedError, UnknownError } from "./errors.js";
+import { FailedError, named, NotRetainedError, UnknownError, warn } from "./errors.js";
+import { type IdempotencyKey, keyText } from "./once-keys.js";
+import { bodyOf, decode, encode } from "./results.js";
 import { PROCESS } from "./session.js";
 import { alive } from "./signals.js";
-
-/**
- * Names the work: `{ type: "welcome", user: 42 }`, or `"type=welcome,user=42"`. The order of the
- * fields does not matter.
- */
-export type IdempotencyKey = string | Record<string, string | number>;
 
 export interface OnceOptions {
   /** How soon others notice that the process has died. Default: 15 s. */
@@ -30,7 +26,10 @@ export interface OnceOptions {
    * again, perhaps for the second time, and `skip` considers it done. Default: `ask`.
    */
   onDeath?: "ask" | "retry" | "skip" | undefined;
-  /** How long the key is remembered: at least a minute, or `Infinity`. Default: 30 days. */
+  /**
+   * How long the key is remembered: at least a minute, or `Infinity`. A later call can extend it,
+   * but not shorten it. Default: 30 days.
+   */
   retention?: Duration | number | undefined;
   /** Ends the wait. If the work throws after this was aborted, `onDeath` decides. */
   signal?: AbortSignal | undefined;
@@ -39,8 +38,16 @@ export interface OnceOptions {
 export interface Once<T> {
   /** Whether this call did the work. */
   ran: boolean;
-  /** What the work returned, now or the first time; `undefined` if that could not be stored. */
-  result: T | undefined;
+  /**
+   * With `onDeath: "skip"`: the process that began the work died, so it may not be done. The result
+   * is then `undefined`.
+   */
+  unconfirmed: boolean;
+  /**
+   * What the work returned, now or the first time. Every caller gets the stored form, in which a
+   * `Date` is text. Reading it throws a `NotRetainedError` if an earlier call could not store it.
+   */
+  readonly result: T | undefined;
 }
 
 const TTL_MS = 15_000;
@@ -60,12 +67,19 @@ export async function once<T>(
     on_death: (options.onDeath ?? "ask").toUpperCase(),
     note: `${PROCESS.host}/${PROCESS.pid}`,
   };
-  const beginning = begin(calls, { key: keyOf(key) }, settings, waitMillis(options.wait), signal);
-  const attempt = await named("once", beginning).catch((error: unknown) => {
-    if (error instanceof RefusedError && error.code === "RESULT_NOT_RETAINED") return undefined;
-    throw error;
-  });
-  if (!(attempt instanceof Attempt)) return { ran: false, result: parsed(attempt?.result.body) };
+  const name = { key: keyText(key) };
+  let attempt: Attempt | Replay;
+  try {
+    attempt = await named("once", begin(calls, name, settings, waitMillis(options.wait), signal));
+  } catch (error) {
+    if (!(error instanceof NotRetainedError)) throw error;
+    return withoutResult(name.key, error);
+  }
+  if (!(attempt instanceof Attempt)) {
+    const { result, failed, unconfirmed } = attempt;
+    if (failed) throw new FailedError(name.key, result.status, bodyOf(result));
+    return { ran: false, unconfirmed, result: unconfirmed ? undefined : (decode(result) as T) };
+  }
   let result: T;
   try {
     result = await alive(() => work(attempt));
@@ -74,42 +88,25 @@ export async function once<T>(
     await attempt.fail(isUnknown ? "unknown" : "retryable", () => !attempt.isLost).catch(() => {});
     throw error;
   }
-  await attempt.complete({ body: textOf(result) });
-  return { ran: true, result };
+  // The work is done, so this is stored even if its result cannot be.
+  const stored = encode(result);
+  if (stored.why === undefined) result = decode(stored.result) as T;
+  else warn(`\`${name.key}\` is done, but later callers will not get its result: ${stored.why}`);
+  await attempt.complete(stored.result);
+  return { ran: true, unconfirmed: false, result };
 }
 
-function keyOf(key: IdempotencyKey): string {
-  if (typeof key === "string") return key;
-  const escaped = (text: string) => text.replace(/[%,=]/g, encodeURIComponent);
-  const field = ([name, value]: [string, unknown]) => {
-    const text = String(value ?? "");
-    if (text === "") throw new InvalidError(`key: \`${name}\` is empty. Is a variable not set?`);
-    return `${escaped(name)}=${escaped(text)}`;
+/** The outcome for a later caller. Only a caller that needs the result gets the error. */
+function withoutResult<T>(key: string, error: NotRetainedError): Once<T> {
+  if (error.facts["failed"] === "true") throw new FailedError(key, Number(error.facts["status"]), undefined);
+  const get = () => {
+    throw error;
   };
-  return Object.entries(key).map(field).join(",");
+  // It is not enumerable, so the outcome can still be logged.
+  return Object.defineProperty({ ran: false, unconfirmed: false }, "result", { get }) as Once<T>;
 }
 
 /** Whether the work failed because of a call whose outcome is unknown. */
 function mayHaveHappened(error: unknown): boolean {
   return error instanceof UnknownError || (error instanceof Error && mayHaveHappened(error.cause));
-}
-
-/** The work is done, so this must not fail: a result that is too long or not JSON is not stored. */
-function textOf(result: unknown): string {
-  try {
-    const text = JSON.stringify(result) ?? "";
-    return Buffer.byteLength(text) <= BODY_BYTES_MAX ? text : "";
-  } catch {
-    return "";
-  }
-}
-
-/** Programs in other languages may have stored a result that is not JSON. */
-function parsed<T>(result: string | undefined): T | undefined {
-  if (!result) return undefined;
-  try {
-    return JSON.parse(result) as T;
-  } catch {
-    return result as T;
-  }
 }

@@ -18,6 +18,7 @@ import { type Duration, millis, millisOr } from "./duration.js";
 import { FencedError, InvalidError, LostError, RefusedError } from "./errors.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
+import { type Id, idText } from "./once-keys.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 
 export interface EnqueueOptions extends CallOptions {
@@ -25,8 +26,11 @@ export interface EnqueueOptions extends CallOptions {
   delay?: Duration | undefined;
   /** Deliver it at this time or later. */
   at?: Date | undefined;
-  /** While a job with this key is not done, no other one with the same key is added. */
-  key?: string | undefined;
+  /**
+   * While a job with this key is not done, no other one with the same key is added. As in `once`, a
+   * key that looks like a mistake is refused.
+   */
+  key?: Id | undefined;
   /** From -8 to 7. Higher priorities are delivered first. Default: 0. */
   priority?: number | undefined;
   /** Jobs of the same group run one after the other, in order. */
@@ -224,7 +228,7 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
     ...content("payload", text),
     delay_ms: delay === undefined ? undefined : millis(delay, "delay"),
     run_at_unix_ms: at?.getTime(),
-    dedup_key: key,
+    dedup_key: key === undefined ? undefined : idText(key),
     priority,
     group,
     tenant,

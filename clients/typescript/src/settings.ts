@@ -12,7 +12,7 @@ import { open, readFile, rename } from "node:fs/promises";
 import { inspect } from "node:util";
 
 import type { Body, Calls } from "./calls.js";
-import { NotFoundError, RefusedError, UnavailableError } from "./errors.js";
+import { NotFoundError, RefusedError, UnavailableError, warn } from "./errors.js";
 import { idle } from "./signals.js";
 
 export interface SettingsOptions<T> {
@@ -228,8 +228,4 @@ function jsonOrText<T>(content: string): T {
 
 function digest(text: string): string {
   return createHash("sha256").update(text).digest("hex");
-}
-
-function warn(message: string): void {
-  process.emitWarning(message, "TenureWarning");
 }

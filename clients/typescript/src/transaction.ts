@@ -3,6 +3,7 @@
 import type { Body } from "./calls.js";
 import type { Held } from "./held.js";
 import { lockHeld, type WireRecord } from "./keys.js";
+import { withCheckedKeys } from "./once-keys.js";
 import { Job } from "./queue.js";
 
 /**
@@ -64,7 +65,7 @@ export interface TransactionResult {
 
 export function wire(transaction: Transaction): Body {
   const { require = [], if: compares = [], then = [], else: otherwise = [] } = transaction;
-  return { requires: require.map(required), compares, then, otherwise };
+  return { requires: require.map(required), ...(withCheckedKeys({ compares, then, otherwise }) as Body) };
 }
 
 function required(it: Held | Job): Condition {

@@ -201,40 +201,17 @@ describe("once", { concurrency: true }, () => {
       second = client.once("user=42,type=welcome", { wait: "1m" }, () => assert.fail("twice"));
       return { message: 55 };
     });
-    assert.deepEqual(await first, { ran: true, result: { message: 55 } });
-    assert.deepEqual(await second, { ran: false, result: { message: 55 } });
-  });
-
-  test("it is done once whatever it returns", async () => {
-    const circle: { self?: unknown } = {};
-    circle.self = circle;
-    for (const [name, result] of Object.entries({ circle, number: 5n, long: "x".repeat(300_000) })) {
-      const key = { returns: name };
-      assert.equal((await client.once(key, { onDeath: "retry" }, () => result)).result, result);
-      const again = await client.once(key, { onDeath: "retry" }, () => assert.fail("twice"));
-      assert.deepEqual(again, { ran: false, result: undefined });
-    }
-  });
-
-  test("a result that the server no longer has does not repeat the work", async () => {
-    const not_retained = { size: 300_000, sha256: Buffer.alloc(32).toString("base64") };
-    await client.change("idempotency:once", { key: "lost=1", result: { not_retained } });
-    assert.deepEqual(await client.once("lost=1", () => assert.fail("twice")), { ran: false, result: undefined });
+    assert.deepEqual(await first, { ran: true, unconfirmed: false, result: { message: 55 } });
+    assert.deepEqual(await second, { ran: false, unconfirmed: false, result: { message: 55 } });
   });
 
   test("fields are escaped, and an empty one is refused", async () => {
     await client.once({ to: "a=b,c", share: "5%" }, () => "sent");
     const { record } = await client.read<any>("idempotency:get", { key: "to=a%3Db%2Cc,share=5%25" });
-    assert.deepEqual([record.state, record.result.body], ["completed", '"sent"']);
+    assert.deepEqual([record.state, record.result.body], ["completed", "sent"]);
     for (const user of ["", undefined as any]) {
       await assert.rejects(client.once({ user }, () => assert.fail("it ran")), /`user` is empty/);
     }
-  });
-
-  test("it is remembered for as long as the caller wants", async () => {
-    await client.once("kept=forever", { retention: Infinity }, () => {});
-    const { record } = await client.read<any>("idempotency:get", { key: "kept=forever" });
-    assert.equal(record.retention_ms, "3155760000000");
   });
 
   test("after a failure, the next caller tries again", async () => {
@@ -272,7 +249,7 @@ describe("once", { concurrency: true }, () => {
       await client.change("idempotency:fail", { key, attempt: granted.attempt, unknown: true });
       const next = client.once(key, { onDeath }, () => "done");
       if (outcome === undefined) await assert.rejects(next, NeedsReconcileError);
-      else assert.equal((await next).ran, outcome);
+      else assert.deepEqual(await next, { ran: outcome, unconfirmed: !outcome, result: outcome ? "done" : undefined });
     }
   });
 });

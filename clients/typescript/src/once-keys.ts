@@ -1,0 +1,84 @@
+// The keys that name work, and the mistakes that they often contain.
+//
+// A key that was built from a missing value or from an object is the same for everyone, so only the
+// first customer is served. That does not fail by itself, so such keys are refused before anything
+// is sent.
+//
+// All clients follow the same rules: see `once_keys` in `tests/conformance/idempotency.json`.
+
+import { InvalidError } from "./errors.js";
+import { isPlainObject } from "./results.js";
+
+/** Text, such as a UUID, or an integer. */
+export type Id = string | number | bigint;
+
+/**
+ * Names the work: `{ type: "welcome", user: 42 }`, or `"type=welcome,user=42"`. The order of the
+ * fields does not matter. A key that looks like a mistake, such as `user-undefined`, is refused.
+ */
+export type IdempotencyKey = Id | Record<string, Id>;
+
+const WORDS = /[0-9A-Za-z\x80-\uffff]+/g;
+const FRAGMENTS: [RegExp, string][] = [
+  [/\[object | at 0x/, "an object was printed. Use its id"],
+  [/<nil>|%!/, "a value is missing"],
+  [/\$\{|\$\(|\{\{|^\$[A-Za-z]/, "a placeholder was not filled in"],
+  [/\{[^{}:]*, [^{}:]*\}/, "the order of a set varies. Sort and join its items"],
+];
+const EMPTY_FIELD = /(?:^|,)([a-z_. -]*)=\s*(?:,|$)/;
+/** The parts of a transaction whose `key` names work. */
+const KEYED = ["record", "not_done", "idempotency_begin"];
+
+export function keyText(key: unknown): string {
+  if (!isPlainObject(key)) return idText(key);
+  const escaped = (text: string) => text.replace(/[%,=]/g, encodeURIComponent);
+  const fields = Object.entries(key).map(([name, value]) => {
+    return `${escaped(textOf(name, "the name of a field"))}=${escaped(textOf(value, `\`${name}\``))}`;
+  });
+  if (fields.length > 0) return fields.join(",");
+  throw new InvalidError('key: it has no fields. Name the work, as in { mail: "welcome", user: 42 }');
+}
+
+/** A key that is a single value, as text. */
+export function idText(key: unknown): string {
+  const text = textOf(key, "it");
+  const name = EMPTY_FIELD.exec(text)?.[1];
+  if (name !== undefined) throw new InvalidError(`key: \`${name.trim()}\` is empty. Is a variable not set?`);
+  return text;
+}
+
+/** A part of a transaction, with the keys of its work and of its jobs as text. */
+export function withCheckedKeys(part: unknown, name = ""): unknown {
+  if (Array.isArray(part)) return part.map((item) => withCheckedKeys(item));
+  if (!isPlainObject(part) || name === "headers" || name === "metadata") return part;
+  const checked = Object.fromEntries(Object.entries(part).map(([field, it]) => [field, withCheckedKeys(it, field)]));
+  if (KEYED.includes(name)) checked["key"] = keyText(part["key"]);
+  if (part["dedup_key"] !== undefined) checked["dedup_key"] = idText(part["dedup_key"]);
+  return checked;
+}
+
+function textOf(value: unknown, what: string): string {
+  const refuse = (why: string) => new InvalidError(`key: ${what} ${why}`);
+  if (typeof value === "bigint" || Number.isSafeInteger(value)) return String(value);
+  if (typeof value === "number") throw refuse(`is ${value}, which is not an exact integer. Use text or a bigint`);
+  const text = value ?? "";
+  if (typeof text !== "string") {
+    const type = Object.prototype.toString.call(text).slice("[object ".length, -1);
+    throw refuse(`has the type ${type}. Use text or an integer, such as an id`);
+  }
+  if (text.trim() === "") throw refuse("is empty. Is a variable not set?");
+  const mistake = mistakeIn(text);
+  if (mistake !== undefined) throw refuse(`is \`${text}\`: ${mistake}`);
+  return text;
+}
+
+function mistakeIn(text: string): string | undefined {
+  let previous = "";
+  for (const word of text.match(WORDS) ?? []) {
+    const isMissing = ["undefined", "None", "NaN"].includes(word) || (word === "null" && previous !== "not");
+    if (isMissing) return `\`${word}\` suggests that a value is missing`;
+    if (/^0x[0-9a-fA-F]{10,12}$/.test(word)) return "it contains an object's address. Use its id";
+    previous = word;
+  }
+  return FRAGMENTS.find(([fragment]) => fragment.test(text))?.[1];
+}

@@ -1,0 +1,81 @@
+// How the result of `once` is stored, so that it keeps its type in every language.
+//
+// Text is stored without a header. Bytes and JSON have a `Content-Type`, and `undefined` is an empty
+// body of the type JSON. So "42" stays text, and 42 stays a number.
+
+import { isUtf8 } from "node:buffer";
+import { createHash } from "node:crypto";
+import { types } from "node:util";
+
+import { BODY_BYTES_MAX } from "./attempt.js";
+import type { Body } from "./calls.js";
+
+const [JSON_TYPE, BYTES_TYPE] = ["application/json", "application/octet-stream"];
+
+export type StoredResult = { headers: { name: string; value: string }[]; body?: string; body_bytes?: string };
+
+/** A result for the API, and the reason if it cannot contain the value. Never throws. */
+export function encode(value: unknown): { result: StoredResult; why?: undefined } | { result: Body; why: string } {
+  let body: Buffer, type: string | undefined;
+  try {
+    [body, type] = serialize(value);
+  } catch (error) {
+    return { result: notRetained(Buffer.alloc(0)), why: `JSON cannot hold it (${(error as Error)?.message})` };
+  }
+  if (body.length > BODY_BYTES_MAX) {
+    return { result: notRetained(body), why: `it has ${body.length} bytes, and at most 256 KiB are stored` };
+  }
+  const headers = type === undefined ? [] : [{ name: "Content-Type", value: type }];
+  return { result: { headers, body_bytes: body.toString("base64") } };
+}
+
+/** The value of a stored result. */
+export function decode(result: StoredResult): unknown {
+  const body = bodyOf(result);
+  const header = result.headers.find(({ name }) => name.toLowerCase() === "content-type");
+  const type = header?.value.split(";")[0]?.trim().toLowerCase();
+  if (type === BYTES_TYPE || !isUtf8(body)) return body;
+  const text = body.toString();
+  if (type !== JSON_TYPE) return text;
+  try {
+    return text === "" ? undefined : JSON.parse(text);
+  } catch {
+    // An operator may have stored anything.
+    return text;
+  }
+}
+
+export function bodyOf({ body, body_bytes }: StoredResult): Buffer {
+  return body_bytes ? Buffer.from(body_bytes, "base64") : Buffer.from(body ?? "");
+}
+
+/** Whether it is an object without a class. Jest has several copies of `Object.prototype`. */
+export function isPlainObject(value: unknown): value is Record<string, unknown> {
+  if (typeof value !== "object" || value === null) return false;
+  const prototype: unknown = Object.getPrototypeOf(value);
+  return prototype === null || Object.getPrototypeOf(prototype) === null;
+}
+
+function serialize(value: unknown): [Buffer, string | undefined] {
+  if (types.isUint8Array(value)) return [Buffer.from(value), BYTES_TYPE];
+  // Only the escapes of JSON can hold lone surrogates.
+  if (typeof value === "string" && !/\p{Surrogate}/u.test(value)) return [Buffer.from(value), undefined];
+  return [Buffer.from(JSON.stringify(value, refuseLoss) ?? ""), JSON_TYPE];
+}
+
+/** `JSON.stringify` silently turns a `Map` into `{}`, and `NaN` into `null`. */
+function refuseLoss(this: Record<string, unknown>, name: string, value: unknown): unknown {
+  // `value` is the result of `toJSON`, if there is such a method.
+  const original = this[name];
+  if (types.isUint8Array(original)) throw new Error("it contains bytes");
+  if (typeof value === "number" && !Number.isFinite(value)) throw new Error(`it contains ${value}`);
+  if (["function", "symbol", "bigint"].includes(typeof value)) throw new Error(`it contains a ${typeof value}`);
+  if (typeof value === "object" && value !== null && !Array.isArray(value) && !isPlainObject(value)) {
+    throw new Error(`it contains an instance of ${value.constructor?.name}`);
+  }
+  return value;
+}
+
+function notRetained(body: Buffer): Body {
+  return { not_retained: { size: body.length, sha256: createHash("sha256").update(body).digest("base64") } };
+}

@@ -1,0 +1,104 @@
+// The results, keys and retention of `once`.
+
+import assert from "node:assert/strict";
+import { spawnSync } from "node:child_process";
+import { once } from "node:events";
+import { readFileSync } from "node:fs";
+import { join } from "node:path";
+import { test } from "node:test";
+import { inspect } from "node:util";
+
+import { Client, FailedError, InvalidError, NotRetainedError } from "tenure-client";
+
+import { nowhere, serve } from "./server.js";
+
+const { client, address } = await serve();
+const twice = () => assert.fail("the work runs twice");
+
+test("results keep their type", async () => {
+  const texts = ["42", "", "null", "Grüße 🎉", "\udcff", "x".repeat(256 << 10)];
+  const bytes = [Buffer.from("42"), Buffer.alloc(0), Buffer.from([255])];
+  const values = [...texts, ...bytes, 42, 0.5, false, null, undefined, [], { ids: ["ch_7", null] }];
+  for (const [type, value] of values.entries()) {
+    assert.deepEqual((await client.once({ type }, () => value)).result, value);
+    assert.deepEqual((await client.once({ type }, twice)).result, value);
+  }
+});
+
+test("the first caller gets what later ones get", async () => {
+  const stored = { at: "1970-01-01T00:00:00.000Z" };
+  assert.deepEqual((await client.once("date", () => ({ at: new Date(0), by: undefined }))).result, stored);
+  assert.deepEqual((await client.once("date", twice)).result, stored);
+});
+
+test("a result that was not stored fails only callers that read it", async () => {
+  const circle: { self?: unknown } = {};
+  circle.self = circle;
+  const nested = [[NaN], { tags: new Set([1]) }, { file: Buffer.from("a") }, { call: twice }];
+  const values = [...nested, circle, 5n, new Map([[1, 2]]), new (class Charge {})(), "x".repeat(300_000)];
+  for (const [lost, value] of values.entries()) {
+    const warned = once(process, "warning");
+    assert.equal((await client.once({ lost }, { onDeath: "retry" }, () => value)).result, value);
+    assert.match((await warned)[0].message, /later callers will not get its result/);
+    const later = await client.once({ lost }, { onDeath: "retry" }, twice);
+    assert.equal(inspect(later), "{ ran: false, unconfirmed: false }");
+    assert.equal(JSON.parse(JSON.stringify(later)).ran, false);
+    assert.throws(() => later.result, NotRetainedError);
+  }
+});
+
+test("a failed command is an error", async () => {
+  for (const [script, output] of [
+    ["echo no", Buffer.from("no\n")],
+    ["seq 100000", undefined],
+  ] as const) {
+    const env = { ...process.env, TENURE_ENDPOINTS: address };
+    const words = ["once", script, "sh", "-c", `${script}; exit 3`];
+    assert.equal(spawnSync(process.env["TENURE"] as string, words, { env }).status, 3);
+    const error = await client.once(script, twice).catch((error: unknown) => error);
+    assert(error instanceof FailedError);
+    assert.deepEqual([error.status, error.output], [3, output]);
+  }
+});
+
+test("a later call extends the retention", async () => {
+  const record = async () => (await client.read<any>("idempotency:get", { key: "kept" })).record;
+  await client.once("kept", { retention: "1d" }, () => {});
+  await client.once("kept", twice);
+  assert.equal((await record()).retention_ms, "86400000");
+  await client.once("kept", { retention: Infinity }, twice);
+  assert.equal((await record()).retention_ms, "3155760000000");
+});
+
+test("keys follow the rules of all clients", async () => {
+  const shared = readFileSync(join(import.meta.dirname, "../../../../tests/conformance/idempotency.json"), "utf8");
+  for (const { key, valid } of JSON.parse(shared).once_keys) {
+    const done = client.once(key, () => {});
+    await (valid ? done : assert.rejects(done, InvalidError, key));
+  }
+});
+
+test("integers are keys", async () => {
+  for (const key of [0, 7, 2n ** 70n]) {
+    assert((await client.once(key, () => {})).ran);
+    assert(!(await client.once(String(key), twice)).ran);
+  }
+});
+
+test("a key made by mistake is refused wherever it is used", async () => {
+  const away = new Client({ endpoints: nowhere, timeout: "100ms" });
+  const objects = [{}, { user: { id: 1 } }, [1], new Set([1]), new Date(), Promise.resolve(1), twice];
+  for (const key of [...objects, undefined, null, NaN, 0.5, 2 ** 53, true, "user-undefined"] as any[]) {
+    const job = { job_enqueue: { queue: "mails", jobs: [{ dedup_key: key ?? "" }] } };
+    for (const call of [
+      () => away.once(key, twice),
+      () => away.once({ mail: "welcome", user: key }, twice),
+      () => away.enqueue("mails", "", { key: key ?? "" }),
+      () => away.transaction({ then: [{ once: { record: { key } } }] }),
+      () => away.transaction({ if: [{ not_done: { key } }] }),
+      () => away.transaction({ else: [{ txn: { then: [job] } }] }),
+    ]) {
+      await assert.rejects(call, InvalidError, inspect(key));
+    }
+  }
+});
