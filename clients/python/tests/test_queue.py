@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
+import re
 import signal
 import sys
 import threading
-from typing import Any, Dict, Iterator, List
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any, Dict, Iterator, List, Optional
 
 import pytest
 import tenure
@@ -36,6 +39,24 @@ class Running:
     def __exit__(self, *error: object) -> None:
         self.worker.stop()
         self.thread.join()
+
+
+@contextlib.contextmanager
+def working(
+    queue: str, handler: Any, is_async: bool, address: Optional[str] = None, **options: Any
+) -> Iterator[None]:
+    """Runs a worker of either kind during a block."""
+    worker = (tenure.AsyncClient if is_async else tenure.Client)(address).worker(
+        queue, handler, **options
+    )
+    run: Any = worker.run
+    with ThreadPoolExecutor(1) as threads:
+        running = threads.submit(lambda: asyncio.run(run()) if is_async else run())
+        try:
+            yield
+        finally:
+            worker.stop()
+            running.result()
 
 
 def test_a_long_job_is_prolonged_and_done_once(client: tenure.Client, name: str) -> None:
@@ -102,7 +123,7 @@ def test_what_a_handler_raises_decides(client: tenure.Client, name: str) -> None
     errors = {text: read_job(client, jobs[text])["attempts"][0]["error"] for text in jobs}
     assert errors["never"] == "Reject: no such customer"
     assert errors["exit"] == "RuntimeError: the handler has called sys.exit(3)"
-    assert errors["bug"] == "ValueError: a bug"
+    assert re.fullmatch(r"ValueError: a bug \(at test_queue.py:\d+ in work\)", errors["bug"])
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")
@@ -133,7 +154,8 @@ def test_no_handler_ends_its_worker_or_its_job_unseen(client: tenure.Client, nam
     errors = {text: read_job(client, jobs[text])["attempts"][0]["error"] for text in texts}
     for text in ("task", "generator"):
         assert "nothing of it has run" in errors[text]
-    assert (errors["past"], errors["silent"]) == ("Retry: at noon", "Silent")
+    assert errors["past"] == "Retry: at noon"
+    assert errors["silent"].startswith("Silent (at ")
     assert errors["odd"].startswith("ValueError: ?xxx")
 
 
@@ -293,6 +315,81 @@ tenure.worker(sys.argv[1], work, grace=0.2).run()
 
     id = asyncio.run(asyncio.wait_for(tasks(), SOON))
     until(lambda: int(read_job(client, id)["remaining_ms"]) > 3_000_000, "the delay")
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_an_exception_is_logged_and_passed_to_the_hook(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    seen: List[object] = []
+
+    def address_of(job: tenure.Job) -> object:
+        return job.json()["customer"]
+
+    def hook(error: Exception, job: tenure.Job) -> None:
+        seen.append((type(error), job.id))
+        raise OSError("the tracker is down")
+
+    async def async_hook(error: Exception, job: tenure.Job) -> None:
+        hook(error, job)
+
+    ids = [client.enqueue(name, "{}", max_attempts=1) for _ in range(2)]
+    with working(name, address_of, is_async, on_error=async_hook if is_async else hook):
+        until(lambda: read_job(client, ids[1])["state"] == "dead", "the second job")
+    assert seen == [(KeyError, id) for id in ids]
+    assert f"job {ids[0]} of `{name}` has failed in attempt 1 of 1\nTraceback" in caplog.text
+    assert "in address_of" in caplog.text and "OSError: the tracker is down" in caplog.text
+    assert read_job(client, ids[0])["attempts"][0]["error"].startswith("KeyError: 'customer' (at")
+
+
+def test_a_task_that_awaits_a_cancelled_one_fails_its_job_and_not_its_worker(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    async def work(job: tenure.Job) -> None:
+        download = asyncio.ensure_future(asyncio.sleep(LONG))
+        download.cancel()
+        await download
+
+    ids = [client.enqueue(name, "", max_attempts=1) for _ in range(2)]
+    with working(name, work, is_async=True):
+        until(lambda: read_job(client, ids[1])["state"] == "dead", "the second job")
+    assert "await download" in caplog.text
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_each_outage_is_logged_once_with_its_end(
+    own_server: Server, caplog: pytest.LogCaptureFixture, is_async: bool
+) -> None:
+    """The timeout of the client is as long as the wait of the test, so it must not be awaited."""
+
+    def await_messages(count: int) -> None:
+        until(lambda: len(caplog.messages) >= count, "the message")
+
+    own_server.stop()
+    with working("mails", print, is_async, own_server.address, concurrency=3):
+        await_messages(1)
+        own_server.start()
+        await_messages(2)
+        with tenure.Client(own_server.address) as client:
+            client.change("queues:configure", {"queue": "mails", "settings": {}})
+            until(lambda: receivers(client, "mails") == 3, "the waits of the worker")
+        own_server.stop()
+        await_messages(3)
+    down = "the worker of `mails` cannot reach a server, and keeps trying"
+    back = "the worker of `mails` is connected again"
+    assert [message.split(":")[0] for message in caplog.messages] == [down, back, down]
+    assert own_server.address in caplog.messages[0]
+
+
+@pytest.mark.parametrize("is_async", [False, True], ids=["threads", "asyncio"])
+def test_a_job_that_succeeds_late_is_done(client: tenure.Client, name: str, is_async: bool) -> None:
+    def work(job: tenure.Job) -> None:
+        job._lease.end("the heartbeats stop, as in a frozen process")
+        until(lambda: read_job(client, job.id)["state"] == "dead", "the end of the visibility")
+
+    id = client.enqueue(name, "", max_attempts=1)
+    with working(name, work, is_async, visibility=1):
+        until(lambda: read_job(client, id)["state"] == "done", "the late ack")
 
 
 def test_a_worker_that_may_not_work_says_why(client: tenure.Client) -> None:

@@ -30,7 +30,7 @@ from ._http import locate
 from ._idempotent import RETENTION, Caller, Rule
 from ._idempotent import TTL as ATTEMPT_TTL
 from ._locks import AsyncLock, Lock, LockBase
-from ._queue import GRACE, AsyncWorker, Handler, Worker, WorkerBase
+from ._queue import GRACE, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._steps import HasCore, awaiting, blocking
@@ -151,18 +151,20 @@ class ClientBase(HasCore, Generic[L, W]):
         concurrency: int = 1,
         visibility: Optional[float] = None,
         grace: float = GRACE,
+        on_error: Optional[ErrorHook] = None,
     ) -> W:
         """Returns a worker, which calls `handler` with each `Job` of a queue. Start it with
         `run()`.
 
         If the handler returns, the job is done. If it raises, the job is retried later; see `Retry`
-        and `Reject`.
+        and `Reject`. The exception is logged with its traceback, to the logger `tenure`.
 
         concurrency: how many jobs run at the same time.
         visibility: how soon another worker gets the job if this one dies.
         grace: how long running jobs may continue when the worker is interrupted.
+        on_error: called with each exception of the handler and its job, for an error tracker.
         """
-        return self._worker(self._core, queue, handler, concurrency, visibility, grace)
+        return self._worker(self._core, queue, handler, concurrency, visibility, grace, on_error)
 
     def idempotent(
         self,

@@ -251,15 +251,21 @@ class Core:
         body: Json,
         timeout: Optional[float] = None,
         one_try: Optional[float] = None,
+        *,
+        retry: bool = True,
     ) -> Steps[Json]:
-        """Makes a call that only reads, or that may happen twice."""
-        return self._call(path, body, timeout, one_try, changes=False)
+        """Makes a call that only reads, or that may happen twice. Without `retry`, each member is
+        tried only once."""
+        return self._call(path, body, timeout, one_try, changes=False, retry=retry)
 
-    def change(self, path: str, body: Json, timeout: Optional[float] = None) -> Steps[Json]:
+    def change(
+        self, path: str, body: Json, timeout: Optional[float] = None, *, retry: bool = True
+    ) -> Steps[Json]:
         """Makes a change that happens at most once."""
         request = self.numbers.request()
         try:
-            return (yield from self._call(path, {**body, "request": request.meta}, timeout))
+            body = {**body, "request": request.meta}
+            return (yield from self._call(path, body, timeout, retry=retry))
         finally:
             request.done()
 
@@ -280,6 +286,7 @@ class Core:
         one_try: Optional[float] = None,
         *,
         changes: bool = True,
+        retry: bool = True,
         lease: Optional[Lease] = None,
     ) -> Steps[Json]:
         timeout = self.timeout if timeout is None else timeout
@@ -349,6 +356,8 @@ class Core:
                 self.member = (member + 1) % len(self.members)
             # Another member may be available, so there is a pause only after trying all of them.
             if tries % len(self.members) == 0:
+                if not retry:
+                    break
                 yield Pause(min(pause * random.uniform(0.75, 1), max(until - now(), 0)))
                 pause = min(pause * 2, PAUSE_MAX)
         why = split or why

@@ -2,7 +2,7 @@
 
 A worker receives jobs, extends the visibility of each job while its handler runs, and reports the
 outcome until a server has received it. A worker that is stopped finishes its jobs, and takes no new
-ones.
+ones. Failed handlers and outages are logged to the logger `tenure`.
 
 A job can run twice: a worker may die after the work, or be frozen while another one takes over.
 Have the job's token checked where the job writes, or use `once`.
@@ -15,17 +15,22 @@ import contextlib
 import functools
 import inspect
 import json
+import logging
 import math
+import os
 import secrets
 import threading
+import traceback
 from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
 
-from ._core import PAUSE_MIN, Core, Json, milliseconds, payload, read_payload
-from ._errors import Error, Invalid, Lost, TooMuch, Unavailable, Unknown
+from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
+from ._errors import Error, Invalid, Lost, Refused, TooMuch, Unavailable, Unknown
 from ._keys import Id, id_text
 from ._lease import Lease, now
 from ._session import process
 from ._steps import Do, HasCore, Pause, Steps, has_run
+
+log = logging.getLogger("tenure")
 
 # How long one call waits for a job.
 RECEIVE_WAIT = 10.0
@@ -37,6 +42,8 @@ GRACE = 30.0
 STOP_PATIENCE = 0.5
 # How long handlers in threads may still report after the grace.
 REPORT_PATIENCE = 0.5
+
+_ACK = "/v1/queues:ack"
 
 
 def enqueue(
@@ -140,6 +147,7 @@ class Job:
 
 
 Handler = Callable[[Job], object]
+ErrorHook = Callable[[Exception, Job], object]
 
 
 class WorkerBase(HasCore):
@@ -153,11 +161,12 @@ class WorkerBase(HasCore):
         concurrency: int = 1,
         visibility: Optional[float] = None,
         grace: float = GRACE,
+        on_error: Optional[ErrorHook] = None,
     ) -> None:
         if concurrency < 1:
             raise Invalid(f"concurrency is {concurrency}: it must be at least 1")
         self._core, self._handler, self._grace = core, handler, grace
-        self._concurrency = concurrency
+        self._queue, self._concurrency, self._on_error = queue, concurrency, on_error
         self._body: Json = {"queues": [queue], "worker": process()}
         if visibility is not None:
             self._body["visibility_ms"] = milliseconds(visibility, "visibility")
@@ -169,6 +178,9 @@ class WorkerBase(HasCore):
         self._stopping = False
         self._quiet_since = 0.0
         """When the worker was stopped, or when it last had something new to report."""
+        self._is_offline = False
+        """The last message in the log says that no server can be reached."""
+        self._offline_mutex = threading.Lock()
 
     def stop(self) -> None:
         """Takes no new jobs. `run` returns when the running jobs have ended. Any thread may call
@@ -188,6 +200,7 @@ class WorkerBase(HasCore):
 
     def _loop(self) -> Steps[None]:
         receiver, pause = secrets.token_hex(8), PAUSE_MIN
+        yield from self._await_server()
         while True:
             # In this order, because `stop` first sets `_stopping` and then reads `_waiting`.
             self._waiting.add(receiver)
@@ -196,11 +209,14 @@ class WorkerBase(HasCore):
                     return
                 jobs = yield from self._receive(receiver)
             except (Unavailable, Unknown, TooMuch):
+                jobs = None
+            finally:
+                self._waiting.discard(receiver)
+            if jobs is None:
+                yield from self._await_server()
                 yield Pause(pause)
                 pause = min(pause * 2, PAUSE_MAX)
                 continue
-            finally:
-                self._waiting.discard(receiver)
             pause = PAUSE_MIN
             for job in jobs:
                 try:
@@ -208,12 +224,42 @@ class WorkerBase(HasCore):
                 finally:
                     job._lease.end("this worker is done with it")
 
+    def _await_server(self) -> Steps[None]:
+        """Waits until a server answers, and logs the beginning and the end of an outage.
+
+        A receive call cannot show either in time, because a healthy server is silent too while it
+        has no job. It may also fail because of a single member, or of a proxy that ends long calls.
+        """
+        pause = PAUSE_MIN
+        while not self._stopping:
+            try:
+                with contextlib.suppress(Refused):
+                    yield from self._core.ask("/v1/queues:get", {"name": self._queue}, retry=False)
+            except Unavailable as error:
+                if self._set_offline(True):
+                    named(error, "worker")
+                    message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
+                    log.warning(message, self._queue, error)
+                yield Pause(pause)
+                pause = min(pause * 2, PAUSE_MAX)
+            else:
+                if self._set_offline(False):
+                    # A log that shows the outage must show its end, so the level is the same.
+                    log.warning("the worker of `%s` is connected again", self._queue)
+                return
+
+    def _set_offline(self, is_offline: bool) -> bool:
+        """Returns whether this is a change."""
+        with self._offline_mutex:
+            before, self._is_offline = self._is_offline, is_offline
+        return before != is_offline
+
     def _receive(self, receiver: str) -> Steps[List[Job]]:
         core, sent = self._core, now()
         # Without a request id, the wait ends with its connection, and a dead client gets no job.
         body = {**self._body, "receiver": receiver, "wait_ms": int(RECEIVE_WAIT * 1000)}
         patience = RECEIVE_WAIT + core.timeout
-        answer = yield from core.ask("/v1/queues:receive", body, patience, patience)
+        answer = yield from core.ask("/v1/queues:receive", body, patience, patience, retry=False)
         began = sent + int(answer["waited_ms"]) / 1000
         return [Job(core, job, began) for job in answer["jobs"]]
 
@@ -238,6 +284,9 @@ class WorkerBase(HasCore):
             self._running.add(job)
             try:
                 yield Do(lambda: self._handle(job))
+            except Exception as error:
+                yield from self._publish_error(error, job)
+                raise
             finally:
                 # In this order, or `run` could find no handler and no time left for the report.
                 self._quiet_since = now()
@@ -263,14 +312,32 @@ class WorkerBase(HasCore):
                 self._core.deliver_later(*put_back)
             raise
         else:
-            yield from self._report(job, "/v1/queues:ack", {"receipts": [receipt]})
+            yield from self._report(job, _ACK, {"receipts": [receipt]})
+
+    def _publish_error(self, error: Exception, job: Job) -> Steps[None]:
+        """Logs the error of a handler, and passes it to `on_error`."""
+        if isinstance(error, Lost) and (job._is_left or job.cancelled):
+            return  # The handler was asked to stop, and did.
+        _log_failure(error, job)
+        hook = self._on_error
+        if hook is not None:
+            try:
+                has_run((yield Do(lambda: hook(error, job))))
+            except (Exception, SystemExit):
+                log.exception("on_error of the worker of `%s` has failed", self._queue)
 
     def _report(self, job: Job, path: str, body: Json) -> Steps[None]:
         """Reports the outcome of a job, even after the worker has stopped. The server refuses it if
         another worker has the job: then the token is stale."""
         self._unreported[job] = (path, body)
         if not job._is_left:
-            yield from self._core.until_answered(path, body, job._lease)
+            try:
+                yield from self._core.change(path, body, retry=False)
+            except Error:
+                yield from self._await_server()
+                # An ack still counts after the lease, unless the job was delivered again.
+                lease = None if path == _ACK else job._lease
+                yield from self._core.until_answered(path, body, lease)
         if job._is_left:
             self._core.deliver_later(path, body)
         self._unreported.pop(job, None)
@@ -288,13 +355,29 @@ class WorkerBase(HasCore):
             self._core.background.finish(report, self._quiet_since)
 
 
+def _log_failure(error: BaseException, job: Job) -> None:
+    level = logging.WARNING if isinstance(error, Retry) else logging.ERROR
+    message = "job %s of `%s` has failed in attempt %d of %d"
+    log.log(level, message, job.id, job.queue, job.attempt, job.max_attempts, exc_info=error)
+
+
 def _describe(error: Exception) -> str:
     """Describes any error, even if its text cannot be created or encoded."""
     try:
         text = f"{type(error).__name__}: {error}"
     except Exception:
         text = type(error).__name__
-    return text[:1000].encode(errors="replace").decode()
+    place = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
+    return (text[: 1000 - len(place)] + place).encode(errors="replace").decode()
+
+
+def _origin(error: Exception) -> str:
+    """Names the innermost frame of a traceback that is not part of this library."""
+    for frame, line in reversed(list(traceback.walk_tb(error.__traceback__))):
+        file, function = frame.f_code.co_filename, frame.f_code.co_name
+        if os.path.dirname(file) != os.path.dirname(__file__):
+            return f" (at {os.path.basename(file)}:{line} in {function})"
+    return ""
 
 
 class Worker(WorkerBase):
@@ -352,19 +435,31 @@ class AsyncWorker(WorkerBase):
                 loop.call_soon_threadsafe(task.cancel)
 
         job._stop = stop
+        is_stopped = False
+        try:
+            # Unlike `await task`, this raises only if the worker is cancelled, not the handler.
+            await asyncio.wait([task])
+        except asyncio.CancelledError:
+            is_stopped = True
+            if job._exits:
+                raise
+            task.cancel()
         try:
             await task
-        except asyncio.CancelledError:
+        except asyncio.CancelledError as error:
             job.check()
-            raise
+            if is_stopped:
+                raise
+            raise RuntimeError("the handler has awaited something that was cancelled") from error
 
     async def _run(self, job: Job) -> None:
         try:
             result = self._handler(job)
             has_run(await result if inspect.isawaitable(result) else result)
-        except SystemExit:
+        except SystemExit as error:
             # Asyncio ends the program then, and `_attend` only sees a cancelled task.
             job._exits = True
+            _log_failure(error, job)
             raise
 
     async def run(self) -> None:
