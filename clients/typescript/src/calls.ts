@@ -85,6 +85,8 @@ export interface CallOptions {
   signal?: AbortSignal | undefined;
   /** @internal How long it may take with all its tries. Default: the `timeout` of the client. */
   timeoutMs?: number | undefined;
+  /** @internal With `false`, each server is tried only once. */
+  retry?: boolean | undefined;
 }
 
 /** The JSON body of a call. */
@@ -298,12 +300,12 @@ export class Calls {
   }
 
   /** The wait that the body asks for is added to the time for a call. */
-  #plan(changes: boolean, body: Body, { signal, timeoutMs = this.timeoutMs }: CallOptions): Plan {
+  #plan(changes: boolean, body: Body, { signal, retry, timeoutMs = this.timeoutMs }: CallOptions): Plan {
     const wait = waitMs(body);
     const until = notAfterNow() + wait + timeoutMs;
-    if (wait > 0) return { changes, lane: "waits", until, tryMs: WAIT_CALL_MS + this.timeoutMs, signal };
+    if (wait > 0) return { changes, lane: "waits", until, tryMs: WAIT_CALL_MS + this.timeoutMs, signal, retry };
     // There is time for three tries, so that one silent server does not use it up.
-    return { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal };
+    return { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };
   }
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
@@ -352,6 +354,7 @@ export class Calls {
       silent += 1;
       // All servers are tried once before the first pause.
       if (silent < this.#servers.length) continue;
+      if (plan.retry === false) break;
       // Up to a quarter less, so that clients that failed together do not retry together.
       const time = Math.max(pause, again) * (1 - randomInt(250) / 1000);
       // A try without enough time would turn a known outcome into an unknown one.

@@ -3,19 +3,20 @@
 // A job is extended while its handler runs. `job.check()` reads a clock that also runs while the
 // machine is suspended, so a handler that was frozen or busy for too long detects this at its next
 // call. Results are sent until a server answers. A worker that stops takes no new jobs, returns
-// jobs that arrive in the meantime, and waits for its handlers.
+// jobs that arrive in the meantime, and waits for its handlers. Failed handlers and outages are
+// logged to the console.
 //
 // A job can run more than once: it is delivered again if its worker was too slow or lost its
 // connection. A handler cannot be stopped from outside, so it has to watch `job.signal`.
 
 import { randomUUID } from "node:crypto";
 import { hostname } from "node:os";
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { notAfterNow } from "./clock.js";
 import { type Duration, millis, millisOr } from "./duration.js";
-import { FencedError, InvalidError, LostError, RefusedError } from "./errors.js";
+import { FencedError, InvalidError, LostError, named, RefusedError, UnavailableError } from "./errors.js";
 import { content } from "./keys.js";
 import { Lease } from "./lease.js";
 import { type Id, idText } from "./once-keys.js";
@@ -56,6 +57,8 @@ export interface WorkerOptions {
    * How long handlers can continue after `signal`, before `job.signal` is aborted. Default: 30 s.
    */
   grace?: Duration | undefined;
+  /** Gets each error of the handler, for an error tracker. The error is logged in any case. */
+  onError?: ((error: unknown, job: Job) => unknown) | undefined;
 }
 
 /** The number of jobs that a worker has handled. */
@@ -82,12 +85,16 @@ export class JobError extends Error {
 /** The wait of one receive. Proxies allow longer calls. */
 const RECEIVE_MS = 15_000;
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 5000];
+/** The longest pause between two checks whether a server answers again. */
+const PROBE_MAX_MS = 1000;
 /** The pause between the tries of a stopping worker to end its wait for jobs. */
 const LEAVE_AGAIN_MS = 300;
 /** How long a stopping worker waits for a handler after it aborted its signal. */
 const STOP_MS = 5000;
 /** Servers do not accept a longer reason of a failure. */
 const REASON_MAX = 1024;
+/** How many late jobs a worker remembers. */
+const LATE_MAX = 1000;
 /** Codes of refusals that a later try would get again. */
 const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"];
 
@@ -268,13 +275,24 @@ class Worker {
   /** Aborted when the worker no longer waits for its handlers. */
   readonly #leaving = new AbortController();
   readonly #running = new Set<Job>();
+  /**
+   * Jobs that have succeeded here after their lease had ended. If the handler blocked the process,
+   * another loop of this worker may have received the job again, and must not repeat it.
+   */
+  readonly #late = new Set<string>();
   readonly #calls: Calls;
+  readonly #queue: string;
   readonly #receive: Body;
   readonly #handler: Handler;
+  readonly #onError: WorkerOptions["onError"];
+  /** The last message in the log says that no server can be reached. */
+  #isOffline = false;
 
   constructor(calls: Calls, queue: string, options: WorkerOptions, handler: Handler) {
     this.#calls = calls;
+    this.#queue = queue;
     this.#handler = handler;
+    this.#onError = options.onError;
     const graceMs = millisOr(options.grace, "grace", 30_000);
     const visibility_ms = millisOr(options.visibility, "visibility");
     const worker = `${hostname()}/${process.pid}`;
@@ -287,6 +305,7 @@ class Worker {
     let pause = PAUSE_MIN_MS;
     // Its ack is sent with the next receive.
     let finished: Job | undefined;
+    await this.#awaitServer();
     while (!this.stopping.signal.aborted) {
       try {
         const [job] = await this.#next(receive, finished);
@@ -294,6 +313,7 @@ class Worker {
         finished = job && (await this.#attend(job)) ? job : undefined;
         pause = PAUSE_MIN_MS;
       } catch (error) {
+        if (!(error instanceof RefusedError)) await this.#awaitServer();
         // The job is done even if the next receive failed, so its ack is sent alone.
         if (finished) await this.#ack(finished);
         finished = undefined;
@@ -302,12 +322,35 @@ class Worker {
           this.stopping.abort();
           throw error;
         }
-        // A worker keeps its process alive even if no server can be reached.
         await sleep(pause, this.stopping.signal).catch(() => {});
         pause = Math.min(pause * 2, PAUSE_MAX_MS);
       }
     }
     if (finished) await this.#ack(finished);
+  }
+
+  /**
+   * Waits until a server answers, and logs the beginning and the end of an outage.
+   *
+   * A receive cannot show either in time, because a healthy server is silent too while it has no
+   * job. It may also fail because of a single server, or of a proxy that ends long calls.
+   */
+  async #awaitServer(): Promise<void> {
+    const { signal } = this.stopping;
+    for (let pause = PAUSE_MIN_MS; !signal.aborted; pause = Math.min(pause * 2, PROBE_MAX_MS)) {
+      const probe = this.#calls.read("/v1/queues:get", { name: this.#queue }, { signal, retry: false });
+      const outcome = await named("receive", probe).catch((error: unknown) => error);
+      if (signal.aborted) return;
+      const isOffline = outcome instanceof UnavailableError;
+      if (isOffline !== this.#isOffline) {
+        const state = isOffline ? `cannot reach a server, and keeps trying: ${outcome.message}` : "is connected again";
+        log(`the worker of \`${this.#queue}\` ${state}`);
+      }
+      this.#isOffline = isOffline;
+      if (!isOffline) return;
+      // A worker keeps its process alive even if no server can be reached.
+      await sleep(pause, signal).catch(() => {});
+    }
   }
 
   /**
@@ -344,6 +387,10 @@ class Worker {
 
   /** Runs the handler. Returns whether the job is done and needs an ack. */
   async #attend(job: Job): Promise<boolean> {
+    if (this.#late.has(job.id)) {
+      job.handled();
+      return true;
+    }
     if (this.stopping.signal.aborted) {
       await this.#settle(job, "release", { stopping: true });
       return false;
@@ -375,13 +422,38 @@ class Worker {
   #run(job: Job): Promise<"done" | "left" | { error: unknown }> {
     return new Promise((resolve) => {
       const forget = onAbort(this.#leaving.signal, () => resolve("left"));
-      alive(() => this.#handler(job))
-        .then(
-          () => resolve("done"),
-          (error: unknown) => resolve({ error }),
-        )
-        .finally(forget);
+      void this.#handle(job).then((outcome) => {
+        forget();
+        // The loop no longer waits for this handler, but its job must not run again.
+        if (outcome === "done" && this.#leaving.signal.aborted) {
+          this.#calls.repeat("/v1/queues:ack", { receipts: [job.receipt] }).catch(() => {});
+        }
+        resolve(outcome);
+      });
     });
+  }
+
+  async #handle(job: Job): Promise<"done" | { error: unknown }> {
+    try {
+      await alive(() => this.#handler(job));
+      if (job.isLost && this.#late.size < LATE_MAX) this.#late.add(job.id);
+      return "done";
+    } catch (error) {
+      // A handler that was asked to stop, and did, has not failed.
+      const causes = [error, types.isNativeError(error) ? error.cause : undefined];
+      const hasObeyed = job.signal.aborted && !job.isLost && causes.includes(job.signal.reason);
+      if (!hasObeyed) await this.#publishError(error, job);
+      return { error };
+    }
+  }
+
+  async #publishError(error: unknown, job: Job): Promise<void> {
+    log(`job ${job.id} of \`${job.queue}\` has failed in attempt ${job.attempt} of ${job.maxAttempts}:`, error);
+    try {
+      await alive(() => this.#onError?.(error, job));
+    } catch (failure) {
+      log(`onError of the worker of \`${job.queue}\` has failed:`, failure);
+    }
   }
 
   /** Ends handlers that take too long after the worker was stopped. */
@@ -395,13 +467,15 @@ class Worker {
   #done(job: Job | undefined): void {
     if (job === undefined) return;
     job.settled();
+    this.#late.delete(job.id);
     this.count.done += 1;
   }
 
   async #ack(job: Job): Promise<void> {
     try {
       const ack = { receipts: [job.receipt] };
-      await this.#calls.insist("/v1/queues:ack", ack, () => !job.isLost, this.stopping.signal);
+      // An ack still counts after the lease, unless the job was delivered again.
+      await this.#calls.insist("/v1/queues:ack", ack, () => true, this.stopping.signal);
       this.#done(job);
     } catch (error) {
       // An earlier try has succeeded, and the queue does not store jobs that are done.
@@ -415,8 +489,13 @@ class Worker {
   /** Returns a job to the queue. It is extended until a server answers. */
   async #settle(job: Job, verb: "release" | "nack", body: Body): Promise<void> {
     try {
-      const said = { ...job.receipt, ...body };
-      await this.#calls.insist(`/v1/queues:${verb}`, said, () => !job.isLost, this.stopping.signal);
+      const [path, said] = [`/v1/queues:${verb}`, { ...job.receipt, ...body }];
+      const { signal } = this.stopping;
+      await this.#calls.repeat(path, said, { signal, retry: false }).catch(async (error: unknown) => {
+        if (error instanceof RefusedError) throw error;
+        await this.#awaitServer();
+        await this.#calls.insist(path, said, () => !job.isLost, signal);
+      });
       this.count[verb === "nack" ? "failed" : "released"] += 1;
     } catch {
       this.count.lost += 1;
@@ -437,6 +516,23 @@ function failure(job: Job, error: unknown): Body {
 function wordsOf(error: unknown): string {
   const words: unknown = error instanceof Error ? error.message : error;
   const text = typeof words === "string" ? words : inspect(words);
+  const origin = error instanceof JobError ? "" : originOf(error);
   // The conversion to bytes replaces lone surrogates.
-  return Buffer.from(text.slice(0, REASON_MAX)).toString();
+  return Buffer.from(text.slice(0, REASON_MAX - origin.length) + origin).toString();
+}
+
+/** Names the file and the line where an error was created. */
+function originOf(error: unknown): string {
+  const stack = types.isNativeError(error) ? String(error.stack) : "";
+  const place = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
+  return place === undefined ? "" : ` (at ${place})`;
+}
+
+function log(message: string, ...error: unknown[]): void {
+  try {
+    console.error("tenure: %s", message, ...error);
+  } catch {
+    // Anything can be thrown, even a value that cannot be printed.
+    console.error("tenure: %s", message);
+  }
 }

@@ -1,8 +1,10 @@
 // Workers, and work that runs once.
 
 import assert from "node:assert/strict";
-import { describe, test } from "node:test";
+import { execFileSync } from "node:child_process";
+import { describe, mock, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
+import { format } from "node:util";
 
 import { Client, InFlightError, type Job, JobError, LostError, NeedsReconcileError, UnknownError } from "tenure-client";
 
@@ -10,6 +12,10 @@ import { LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
 import { block, serve, soon, until, Way } from "./server.js";
 
 const { client, address } = await serve();
+
+const logged: string[] = [];
+mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...parts)));
+const logOf = (queue: string) => logged.filter((message) => message.includes(`\`${queue}\``));
 
 /** The job as the server has it. */
 async function jobOf(id: string): Promise<any> {
@@ -117,6 +123,7 @@ describe("workers", { concurrency: true }, () => {
       await sleep(LONG_MS, undefined, { signal: job.signal });
     });
     assert.equal((await working).released, 1);
+    assert.deepEqual(logOf("grace"), []);
     assert.equal((await jobOf(id)).state, "ready");
   });
 
@@ -160,6 +167,40 @@ describe("workers", { concurrency: true }, () => {
     assert.equal((await reason("long")).length, 1024);
   });
 
+  test("an error is logged with its stack, and passed to a hook that may fail", async () => {
+    const ids = [await client.enqueue("bugs", {}), await client.enqueue("bugs", {})];
+    const [seen, stop]: [string[], AbortController] = [[], new AbortController()];
+    const onError = async (error: unknown, job: Job) => {
+      assert(error instanceof TypeError);
+      if (seen.push(job.id) === 2) stop.abort();
+      throw new Error("the tracker is down");
+    };
+    const addressOf = (job: Job) => job.json().customer.address;
+    assert.equal((await client.worker("bugs", { signal: stop.signal, onError }, addressOf)).failed, 2);
+    assert.deepEqual(seen, ids);
+    assert.match(logOf("bugs")[0] ?? "", /has failed in attempt 1 of 20: TypeError.*\n.*addressOf/);
+    assert.match(logOf("bugs")[1] ?? "", /onError .* the tracker is down/);
+    assert.match((await jobOf(ids[0] ?? "")).attempts[0].error, /'address'\) \(at queue.test.js:\d+\)$/);
+  });
+
+  test("each outage is logged once, with its end", async () => {
+    const [way, stop] = [await Way.to(address), new AbortController()];
+    way.isDown = true;
+    const options = { signal: stop.signal, concurrency: 3 };
+    const working = new Client({ endpoints: way.address }).worker("offline", options, () => {});
+    await until("several tries", () => way.connections > 6);
+    assert.equal(logOf("offline").length, 1);
+    way.isDown = false;
+    await until("the waits of the worker", () => way.count("queues:receive") === 3);
+    way.isDown = true;
+    way.cut();
+    await until("the second outage", () => logOf("offline").length === 3);
+    stop.abort();
+    await working;
+    const states = logOf("offline").map((message) => /cannot reach|connected again/.exec(message)?.[0]);
+    assert.deepEqual(states, ["cannot reach", "connected again", "cannot reach"]);
+  });
+
   test("a worker ends with an error if it can never succeed", async () => {
     await assert.rejects(
       client.worker("", () => {}),
@@ -185,6 +226,30 @@ test("a handler that computes past its deadline detects this at its next call", 
   });
   assert.equal((await working).lost, 1);
   assert(thrown instanceof LostError);
+});
+
+test("a job that blocks the process past its visibility runs once", async () => {
+  // With a second loop, the server delivers the job to this worker again.
+  for (const [concurrency, awaited] of [
+    [1, '"state":"(ready|backoff)"'],
+    [2, '"attempt":2'],
+  ] as const) {
+    const [queue, stop] = [`blocking-${concurrency}`, new AbortController()];
+    await client.change("queues:configure", { queue, settings: { backoff_first_ms: 10 } });
+    let runs = 0;
+    const working = client.worker(queue, { visibility: "1s", concurrency, signal: stop.signal }, (job) => {
+      runs += 1;
+      const poll = `while (!/${awaited}/.test(await (await fetch("http://${address}/v1/jobs/${job.id}")).text()))
+        await new Promise((next) => setTimeout(next, 50))`;
+      execFileSync(process.execPath, ["--input-type=module", "-e", poll], { timeout: SOON_MS });
+    });
+    const receivers = async () => (await client.read<any>("queues:get", { name: queue })).queue.receivers;
+    await until("it waits", async () => (await receivers()) === String(concurrency));
+    const id = await client.enqueue(queue, "");
+    await until("it is done", async () => (await jobOf(id)).state === "done").finally(() => stop.abort());
+    await working;
+    assert.equal(runs, 1);
+  }
 });
 
 describe("once", { concurrency: true }, () => {
