@@ -8,7 +8,7 @@
 // The file is replaced atomically, and has a checksum. All clients of Tenure use the same format.
 
 import { createHash } from "node:crypto";
-import { open, readFile, rename } from "node:fs/promises";
+import { open, readFile, realpath, rename, stat } from "node:fs/promises";
 import { inspect } from "node:util";
 
 import type { Body, Calls } from "./calls.js";
@@ -203,13 +203,22 @@ export class Settings<T> implements Disposable {
   }
 }
 
-async function write(file: string, name: string, { version, revision, content }: Version): Promise<void> {
+/** Replaces the file, or the target of a link. It keeps its mode and, if that is allowed, its owner. */
+async function write(path: string, name: string, { version, revision, content }: Version): Promise<void> {
   const text = [MAGIC, version, revision, name, content].join("\n");
+  const file = await realpath(path).catch(() => path);
+  const before = await stat(file).catch(() => undefined);
   const beside = `${file}.${process.pid}.part`;
   // Settings may contain secrets.
   const handle = await open(beside, "w", 0o600);
   try {
     await handle.writeFile(`${digest(text)}\n${text}`);
+    if (before !== undefined) {
+      // Separately, because a user may be allowed to set the group, but not the owner.
+      await handle.chown(-1, before.gid).catch(() => {});
+      await handle.chown(before.uid, -1).catch(() => {});
+      await handle.chmod(before.mode & 0o7777);
+    }
     await handle.sync();
   } finally {
     await handle.close();

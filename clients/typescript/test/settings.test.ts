@@ -1,7 +1,7 @@
 // Settings: there is always a value, changes arrive soon, and the last value survives an outage.
 
 import assert from "node:assert/strict";
-import { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
+import fs, { mkdtempSync, readFileSync, rmSync, truncateSync, writeFileSync } from "node:fs";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import { after, describe, test } from "node:test";
@@ -95,6 +95,22 @@ describe("settings", { concurrency: true }, () => {
     await until("the warnings", () => warnings.filter((it) => it.includes(ignored)).length === 3);
     process.removeListener("warning", listen);
     await assert.rejects(away().settings("damaged", { file }), UnavailableError);
+  });
+
+  test("a new file is private, and an existing one keeps its mode, its owner and links to it", async () => {
+    const [file, link] = [join(folder, "shared"), join(folder, "link")];
+    const permissions = () => (({ mode, uid, gid }) => [mode & 0o777, uid, gid])(fs.statSync(file));
+    await publish("shared", "old");
+    (await client.settings("shared", { file })).close();
+    assert.equal(permissions()[0], 0o600);
+    fs.chmodSync(file, 0o664);
+    if (process.getuid?.() === 0) fs.chownSync(file, 65534, 65534);
+    fs.symlinkSync(file, link);
+    const before = permissions();
+    await publish("shared", "new");
+    (await client.settings("shared", { file: link })).close();
+    assert(readFileSync(file, "utf8").endsWith('"new"'));
+    assert.deepEqual(permissions(), before);
   });
 
   test("an invalid version is ignored", async () => {

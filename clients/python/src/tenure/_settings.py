@@ -15,6 +15,7 @@ import json
 import logging
 import os
 import socket
+import stat
 import tempfile
 import weakref
 from typing import Any, Callable, Generic, Optional, Tuple, TypeVar, Union, cast
@@ -190,11 +191,27 @@ def _store(file: Union[str, os.PathLike[str]], fields: bytes) -> None:
         with open(handle, "wb") as new:
             new.write(hashlib.sha256(text).hexdigest().encode() + b"\n" + text)
             new.flush()
+            _copy_permissions(path, beside)
             os.fsync(new.fileno())
         os.replace(beside, path)
     except BaseException:
         os.unlink(beside)
         raise
+
+
+def _copy_permissions(old: str, new: str) -> None:
+    """Keeps the mode and, as far as this process may, the owner of a file that is replaced. A first
+    file stays private, because settings may contain secrets."""
+    try:
+        before = os.stat(old)
+    except FileNotFoundError:
+        return
+    if hasattr(os, "chown"):
+        # Separately, because a user may be allowed to set the group, but not the owner.
+        for owner, group in ((-1, before.st_gid), (before.st_uid, -1)):
+            with contextlib.suppress(OSError):
+                os.chown(new, owner, group)
+    os.chmod(new, stat.S_IMODE(before.st_mode))
 
 
 def _load(file: Union[str, os.PathLike[str], None], key: str) -> Tuple[int, bytes]:
