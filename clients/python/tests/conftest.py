@@ -20,6 +20,7 @@ from patience import LIMITS, SOON, until
 HERE = Path(__file__).parent
 
 numbers = itertools.count()
+os.environ["TENURE_BINARY"] = os.environ.get("TENURE", "tenure")
 
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:

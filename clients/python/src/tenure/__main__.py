@@ -8,14 +8,20 @@ import subprocess
 import sys
 import sysconfig
 from pathlib import Path
+from typing import Optional
 
 
-def main() -> int:
+def find_binary() -> Optional[str]:
+    """Returns the program of the package `tenure-server`, or else the one on the `PATH`."""
     file = "tenure.exe" if os.name == "nt" else "tenure"
     # `pip install --target lib` puts the command into `lib/bin`.
     folders = [str(Path(__file__).parents[1] / "bin"), sysconfig.get_path("scripts")]
     folders += [sysconfig.get_path("scripts", f"{os.name}_user"), os.environ.get("PATH", "")]
-    command = shutil.which(file, path=os.pathsep.join(folders))
+    return shutil.which(file, path=os.pathsep.join(folders))
+
+
+def main() -> int:
+    command = find_binary()
     if command is None:
         print(
             "error: the command `tenure` is not installed: `pip install tenure-server`",

@@ -33,7 +33,7 @@ from ._locks import AsyncLock, Lock, LockBase
 from ._queue import GRACE, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
-from ._steps import HasCore, awaiting, blocking
+from ._steps import Redirectable, awaiting, blocking
 
 # Half of the time for which the service remembers its answers.
 TIMEOUT_MAX = 300.0
@@ -42,7 +42,7 @@ L = TypeVar("L", bound=LockBase)
 W = TypeVar("W", bound=WorkerBase)
 
 
-class ClientBase(HasCore, Generic[L, W]):
+class ClientBase(Redirectable, Generic[L, W]):
     """The methods that make no call themselves."""
 
     _lock: Type[L]
@@ -92,7 +92,9 @@ class ClientBase(HasCore, Generic[L, W]):
 
     def __reduce__(self) -> Tuple[Any, ...]:
         """Lets `multiprocessing` pass a client to a process, which creates its own."""
-        return functools.partial(type(self), **self._given), ()
+        is_redirected = self._core is not self._own_core
+        given = {"endpoints": self._core.members} if is_redirected else self._given
+        return functools.partial(type(self), **given), ()
 
     def lock(
         self,

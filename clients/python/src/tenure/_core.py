@@ -154,6 +154,11 @@ class Core:
         self._loops: weakref.WeakKeyDictionary[AbstractEventLoop, AsyncBatcher]
         self._loops = weakref.WeakKeyDictionary()
 
+    @property
+    def active(self) -> Core:
+        """The core for new calls: this one, unless a test has redirected it to its server."""
+        return self if redirect is None else redirect(self)
+
     # Running steps.
 
     def run(self, steps: Steps[T], call: str = "") -> T:
@@ -178,7 +183,7 @@ class Core:
         self, steps: Steps[T], call: str = "", http: Optional[AsyncBatcher] = None
     ) -> T:
         """Runs steps on the current event loop."""
-        http = http or self._async_http()
+        http = http or self.active._async_http()
         try:
             step = next(steps)
             while True:
@@ -200,7 +205,7 @@ class Core:
         if isinstance(step, Pause):
             time.sleep(step.seconds)
             return None
-        return self._http.send(step)
+        return self.active._http.send(step)
 
     async def _perform_async(self, http: AsyncBatcher, step: Step) -> object:
         if isinstance(step, Do):
@@ -634,6 +639,8 @@ _cores: weakref.WeakSet[Core] = weakref.WeakSet()
 # would remove the sockets from the parent's event loop.
 _inherited: List[Any] = []
 _exiting = False
+# `tenure.testing` sets this during a test.
+redirect: Optional[Callable[[Core], Core]] = None
 
 
 def _before_fork() -> None:

@@ -27,7 +27,7 @@ from ._lease import Lease
 from ._requests import Request
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start, start_with
 from ._session import end as end_session
-from ._steps import HasCore, Pause, Steps, awaiting, blocking
+from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
 
 log = logging.getLogger("tenure")
 
@@ -161,7 +161,7 @@ class Entries:
         return held
 
 
-class LockBase(HasCore):
+class LockBase(Redirectable):
     """A lock, whether or not it is held."""
 
     def __init__(

@@ -114,6 +114,7 @@ def _ttl(heartbeat: Json) -> int:
 def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlight` if another caller
     is doing it."""
+    core = core.active
     sent, request = now(), core.numbers.request()
     try:
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)

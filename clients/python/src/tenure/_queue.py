@@ -165,7 +165,9 @@ class WorkerBase(HasCore):
     ) -> None:
         if concurrency < 1:
             raise Invalid(f"concurrency is {concurrency}: it must be at least 1")
-        self._core, self._handler, self._grace = core, handler, grace
+        # `run` chooses the core and keeps it, so a test's worker never gets real jobs.
+        self._core = self._client_core = core
+        self._handler, self._grace = handler, grace
         self._queue, self._concurrency, self._on_error = queue, concurrency, on_error
         self._body: Json = {"queues": [queue], "worker": process()}
         if visibility is not None:
@@ -386,6 +388,7 @@ class Worker(WorkerBase):
     def run(self) -> None:
         """Runs jobs until `stop()`. After Ctrl-C, or SIGTERM if the program has called
         `tenure.exit_on_sigterm()`, running jobs may continue for the `grace` of the worker."""
+        self._core = self._client_core.active
         ended, failures = threading.Semaphore(0), []
 
         def one() -> None:
@@ -465,6 +468,7 @@ class AsyncWorker(WorkerBase):
     async def run(self) -> None:
         """Runs jobs until `stop()`. If this is cancelled, running jobs may continue for the `grace`
         of the worker. Then they are cancelled too, and return to the queue."""
+        self._core = self._client_core.active
         loops = [
             asyncio.ensure_future(self._core.run_async(self._loop()))
             for _ in range(self._concurrency)

@@ -104,6 +104,18 @@ class HasCore:
     _core: Core
 
 
+class Redirectable(HasCore):
+    """The same for objects that programs create at import time, before a test has its server."""
+
+    @property
+    def _core(self) -> Core:
+        return self._own_core.active
+
+    @_core.setter
+    def _core(self, core: Core) -> None:
+        self._own_core = core
+
+
 S = TypeVar("S", bound=HasCore)
 
 

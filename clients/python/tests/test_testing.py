@@ -1,0 +1,105 @@
+"""The pytest plugin. `server` stands for production, which no test of a user may reach."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import pickle
+import threading
+from pathlib import Path
+
+import flask
+import pytest
+import tenure
+from conftest import Programs, Server
+from patience import SOON, until
+from tenure import testing
+
+
+def test_all_clients_use_the_empty_server_and_are_restored(
+    server: Server, client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def add_in_a_task() -> None:
+        async with async_client:
+            await async_client.add(name)
+
+    tenure.add(name, 100)
+    async_client, lock = tenure.AsyncClient(), client.lock(name)
+    monkeypatch.setenv("TENURE_NAMESPACE", "production")
+    monkeypatch.setenv("TENURE_CACERT", "/missing/ca.crt")
+    before = dict(os.environ)
+    for _ in range(2):
+        with testing.serve() as test:
+            for one in (tenure, client, tenure.Client(), pickle.loads(pickle.dumps(client))):
+                one.add(name)
+            asyncio.run(add_in_a_task())
+            assert test.client.add(name) == 6
+            with lock:
+                assert test.client.get_leader(name)
+    assert dict(os.environ) == before
+    assert [one.add(name) for one in (tenure, client)] == [101, 102]
+
+
+def test_a_worker_that_outlives_its_test_takes_no_real_job(
+    client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
+) -> None:
+    handled = threading.Event()
+    worker = client.worker(name, lambda job: handled.set())
+    thread = threading.Thread(target=worker.run)
+    try:
+        with testing.serve() as test:
+            thread.start()
+            test.client.enqueue(name, "")
+            assert handled.wait(SOON)
+        until(lambda: "cannot reach a server" in caplog.text, "the worker's message")
+        assert test.endpoint in caplog.text
+    finally:
+        worker.stop()
+        thread.join()
+
+
+def test_a_route_from_before_the_test_can_crash(client: tenure.Client, name: str) -> None:
+    app = flask.Flask("shop")
+
+    @app.post("/pay")
+    @client.idempotent(caller=lambda request: "ann", service="shop")
+    def pay() -> str:
+        test.expire_attempt(name)
+        return "paid"
+
+    with testing.serve() as test:
+        for _ in range(2):
+            response = app.test_client().post("/pay", headers={"Idempotency-Key": name})
+            response.close()
+        assert response.status_code == 409
+        [record] = test.client.read("idempotency", {"all_scopes": True})["records"]
+        assert record["state"] == "needs-reconcile"
+
+
+def test_an_expired_attempt_follows_on_death(tenure_server: testing.Server) -> None:
+    def crash(attempt: tenure.Attempt) -> None:
+        tenure_server.expire_attempt("mail")
+        raise OSError("this failure must not make a retry look safe")
+
+    with pytest.raises(OSError):
+        tenure.once("mail", crash, on_death="skip")
+    assert tenure.once("mail", crash).unconfirmed
+    for helper in (tenure_server.expire_attempt, tenure_server.revoke_lock):
+        with pytest.raises(tenure.Invalid, match="call this"):
+            helper("mail")
+
+
+def test_a_missing_program_is_explained(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("TENURE_BINARY", "/missing/tenure")
+    with pytest.raises(tenure.Unavailable, match="pip install tenure-server"), testing.serve():
+        pass
+
+
+def test_a_killed_test_run_leaves_nothing(programs: Programs, tmp_path: Path) -> None:
+    programs.environment["TMPDIR"] = str(tmp_path)
+    text = "from tenure.testing import serve\nwith serve(): input('ready\\n')"
+    program = programs.start("-c", text)
+    assert program.stdout and program.stdout.readline() == "ready\n"
+    assert list(tmp_path.iterdir())
+    program.kill()
+    until(lambda: not list(tmp_path.iterdir()), "the removal of the directory")
