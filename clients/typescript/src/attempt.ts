@@ -52,6 +52,7 @@ export async function begin(
   waitMs: number,
   signal?: AbortSignal,
 ): Promise<Attempt | Replay> {
+  calls = calls.active;
   const until = waitMs > 0 ? bootTime() + waitMs : 0;
   for (;;) {
     const sent = notAfterNow();

@@ -107,6 +107,17 @@ interface Plan extends CallOptions {
   tryMs: number;
 }
 
+/** Set by `tenure-client/testing` during a test. */
+interface Redirection {
+  endpoint: string;
+  /** Everything that was created during the test. */
+  created: Set<Calls>;
+  /** What older clients use instead of their own calls. */
+  substitutes: Map<Calls, Calls>;
+}
+
+let redirection: Redirection | undefined;
+
 export class Calls {
   readonly timeoutMs: number;
   readonly #servers: Server[];
@@ -117,7 +128,7 @@ export class Calls {
   #current = 0;
   /** The id of the cluster that this client uses. */
   #cluster: string | undefined;
-  #isClosed = false;
+  readonly #closed = new AbortController();
 
   constructor(options: ClientOptions) {
     const env = process.env;
@@ -129,6 +140,33 @@ export class Calls {
     this.#servers = endpoints.map((endpoint) => new Server(urlOf(endpoint, tls !== undefined), tls, login));
     this.timeoutMs = Math.min(millisOr(options.timeout, "timeout", 5000), RETRY_MAX_MS);
     this.#namespace = options.namespace ?? env["TENURE_NAMESPACE"];
+    redirection?.created.add(this);
+  }
+
+  /** Sends the calls of all existing clients to a test's server. Returns a function that ends this. */
+  static redirect(endpoint: string): () => void {
+    const { created } = (redirection = { endpoint, created: new Set<Calls>(), substitutes: new Map() });
+    return () => {
+      redirection = undefined;
+      for (const calls of created) if (calls.#servers[0]?.address === endpoint) calls.close();
+    };
+  }
+
+  /**
+   * What new work must use: this object, unless a test has redirected it. The work keeps the result,
+   * so a worker or a renewal that outlives its test never continues at the client's real server.
+   */
+  get active(): Calls {
+    if (redirection === undefined || redirection.created.has(this)) return this;
+    const { endpoint, substitutes } = redirection;
+    const substitute = substitutes.get(this) ?? new Calls({ endpoints: endpoint, timeout: { ms: this.timeoutMs } });
+    substitutes.set(this, substitute);
+    return substitute;
+  }
+
+  /** Aborted by `close`. */
+  get closed(): AbortSignal {
+    return this.#closed.signal;
   }
 
   /** Makes a call that only reads. */
@@ -184,7 +222,7 @@ export class Calls {
         return await this.repeat(path, body, { signal: stop });
       } catch (error) {
         const isAnswer = !(error instanceof UnknownError || error instanceof UnavailableError);
-        if (!stop?.aborted && (isAnswer || !isOfUse() || bootTime() > until)) throw error;
+        if (!stop?.aborted && (isAnswer || this.closed.aborted || !isOfUse() || bootTime() > until)) throw error;
         if (error instanceof RefusedError) throw error;
       }
       await sleep(PAUSE_MAX_MS, stop).catch(() => {});
@@ -295,7 +333,7 @@ export class Calls {
   }
 
   close(): void {
-    this.#isClosed = true;
+    this.#closed.abort();
     for (const server of this.#servers) server.close(CLOSED);
   }
 
@@ -313,7 +351,7 @@ export class Calls {
     let [isSent, why, pause, silent] = [false, "no answer in time", PAUSE_MIN_MS, 0];
     // The first try begins at once, so it does not need an exact clock.
     let left = plan.until - notAfterNow();
-    while (left > 0 && !this.#isClosed) {
+    while (left > 0 && !this.closed.aborted) {
       const at = this.#current;
       let again = PAUSE_MIN_MS;
       try {
@@ -364,7 +402,7 @@ export class Calls {
       pause = Math.min(pause * 2, PAUSE_MAX_MS);
       left = plan.until - bootTime();
     }
-    if (this.#isClosed) why = CLOSED;
+    if (this.closed.aborted) why = CLOSED;
     if (isSent && plan.changes) throw new UnknownError(what, why);
     throw new UnavailableError(what, why);
   }
@@ -419,7 +457,7 @@ export class Calls {
   }
 
   #request(lane: Lane, path: string, body: Body, timeoutMs: number, signal: AbortSignal | undefined): Exchange {
-    if (this.#isClosed) throw new Silence(CLOSED, false);
+    if (this.closed.aborted) throw new Silence(CLOSED, false);
     if (/[^!-~]/.test(path)) throw new InvalidError(`${JSON.stringify(path)}: use encodeURIComponent for names`);
     const named = this.#namespace && !OF_ALL.test(path) ? { ...body, namespace: this.#namespace } : body;
     if (path.includes(":")) return { lane, path, body: JSON.stringify(named), timeoutMs, signal, mayBatch: false };

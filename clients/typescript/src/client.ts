@@ -32,10 +32,14 @@ const UPDATE_TRIES = 100;
  * the process alive, and does not have to be closed.
  */
 export class Client {
-  readonly #calls: Calls;
+  readonly #ownCalls: Calls;
 
   constructor(options: ClientOptions = {}) {
-    this.#calls = new Calls(options);
+    this.#ownCalls = new Calls(options);
+  }
+
+  get #calls(): Calls {
+    return this.#ownCalls.active;
   }
 
   /**
@@ -235,7 +239,7 @@ export class Client {
     return this.#calls.read(`/v1/${call}`, body, options);
   }
 
-  /** Closes all connections. Later calls fail, and what this client holds ends with its TTL. */
+  /** Closes all connections. Later calls fail, workers stop, and what it holds ends with its TTL. */
   close(): void {
     this.#calls.close();
   }

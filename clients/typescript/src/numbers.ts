@@ -7,14 +7,18 @@ import { alive } from "./signals.js";
 
 /** A number that many clients change. Above 2^53, this client loses its last digits. */
 export class Counter {
-  readonly #calls: Calls;
+  readonly #ownCalls: Calls;
 
   /** @internal */
   constructor(
     calls: Calls,
     readonly name: string,
   ) {
-    this.#calls = calls;
+    this.#ownCalls = calls;
+  }
+
+  get #calls(): Calls {
+    return this.#ownCalls.active;
   }
 
   /**
@@ -62,14 +66,18 @@ export interface ReserveOptions extends CallOptions {
 
 /** A number of equal things that can be reserved. */
 export class Pool {
-  readonly #calls: Calls;
+  readonly #ownCalls: Calls;
 
   /** @internal */
   constructor(
     calls: Calls,
     readonly name: string,
   ) {
-    this.#calls = calls;
+    this.#ownCalls = calls;
+  }
+
+  get #calls(): Calls {
+    return this.#ownCalls.active;
   }
 
   /** Creates the pool. If it already exists, that is a `ConflictError`. */

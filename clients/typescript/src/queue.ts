@@ -256,7 +256,7 @@ export async function work(calls: Calls, queue: string, options: WorkerOptions, 
     throw new InvalidError("concurrency: give a whole number from 1 to 1000");
   }
   const worker = new Worker(calls, queue, options, handler);
-  const unlink = link(worker.stopping, options.signal);
+  const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
     const loops = Array.from({ length: concurrency }, () => worker.loop());
     // The other loops finish their jobs before this throws the error of one.

@@ -35,7 +35,8 @@ test("the package is installed into an empty folder, and the first program of it
   for (const file of [main, types]) accessSync(join(folder, "node_modules/tenure-client", file));
   const strict = ["--strict", "--noEmit", "--target", "es2022", "--module", "nodenext", "--types", ""];
   await run(join(root, "node_modules/.bin/tsc"), [...strict, "nightly.mts"], { cwd: folder });
-  writeFileSync(join(folder, "old.cts"), 'import { Client } from "tenure-client"; new Client();');
+  const imports = 'import { Client } from "tenure-client"; import { tenureServer } from "tenure-client/testing";';
+  writeFileSync(join(folder, "old.cts"), `${imports} new Client(); tenureServer();`);
   const old = [...strict, "--module", "node16", "old.cts"];
   await run(join(root, "node_modules/.bin/tsc"), old, { cwd: folder });
 });

@@ -1,0 +1,159 @@
+/// <reference lib="esnext.disposable" preserve="true" />
+// `tenure-client/testing`: an empty server for each test.
+//
+// During the test, these use that server: every client that already exists, and new clients and
+// child processes that read `TENURE_ENDPOINTS`. Other `TENURE_*` variables are hidden. Afterwards,
+// everything is restored, and the calls, renewals and workers that the test began are ended.
+//
+// A client that the test creates with its own `endpoints` is not redirected. Neither are sessions,
+// settings and running workers from before the test. The redirection applies to the whole process,
+// so tests of one file that use it cannot run concurrently.
+
+import { spawn } from "node:child_process";
+import { createRequire } from "node:module";
+import type { Socket } from "node:net";
+import { join } from "node:path";
+
+import { Calls } from "./calls.js";
+import { Client } from "./client.js";
+import { InvalidError, TenureError } from "./errors.js";
+import { type IdempotencyKey, keyText } from "./once-keys.js";
+
+/** The server of one test. */
+export interface TestServer extends AsyncDisposable {
+  /** Its address, as `host:port`. */
+  readonly endpoint: string;
+  readonly client: Client;
+  /**
+   * Ends the running attempt of `once` or of a request, as if its process had died. The next caller
+   * gets what `onDeath` says.
+   *
+   * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A second
+   * attempt is used to fence it, so the next one has the number 3.
+   */
+  expireAttempt(key: IdempotencyKey): Promise<void>;
+  /**
+   * Takes a lock away from its holders. Guarded writes and the release fail at once, and
+   * `held.signal` is aborted after the next renewal.
+   */
+  revokeLock(name: string): Promise<void>;
+  /** Stops the server, and restores the clients and the environment. */
+  stop(): Promise<void>;
+}
+
+type Hook = (cleanUp: () => Promise<void>) => unknown;
+/** The context of a test in `node:test` or in Vitest. */
+export type TestContext = { after: Hook } | { onTestFinished: Hook };
+
+/** These do not say where a client connects. */
+const KEPT = ["TENURE_BINARY", "TENURE_SERVICE"];
+let isRunning = false;
+
+/**
+ * Starts an empty server, which all clients use until the test ends. Without the context of a test,
+ * as in Jest, call `stop()` afterwards.
+ */
+export async function tenureServer(context?: TestContext): Promise<TestServer> {
+  if (isRunning) {
+    const hint = "pass the context of the test or call stop(), and do not run such tests concurrently";
+    throw new InvalidError(`the server of another test is still running: ${hint}`);
+  }
+  isRunning = true;
+  const { endpoint, kill } = await launch().catch((error: unknown) => {
+    isRunning = false;
+    throw error;
+  });
+  const restore = [replaceEnvironment(endpoint), Calls.redirect(endpoint)];
+  const client = new Client({ endpoints: endpoint });
+  let stopped: Promise<void> | undefined;
+  const stop = () => {
+    if (stopped) return stopped;
+    for (const undo of restore) undo();
+    isRunning = false;
+    return (stopped = kill());
+  };
+  if (context && "after" in context) context.after(stop);
+  else context?.onTestFinished(stop);
+  return {
+    endpoint,
+    client,
+    expireAttempt: (key) => expireAttempt(client, keyText(key)),
+    revokeLock: (name) => revokeLock(client, name),
+    stop,
+    [Symbol.asyncDispose]: stop,
+  };
+}
+
+async function expireAttempt(client: Client, text: string): Promise<void> {
+  // The service has sorted the fields.
+  const sorted = (key: string) => key.split(",").sort().join();
+  type Listed = { records: { key: string; [field: string]: unknown }[] };
+  const { records } = await client.read<Listed>("idempotency", { all_scopes: true, state: "running", limit: 1000 });
+  const record = records.find(({ key }) => sorted(key) === sorted(text));
+  if (!record) throw new InvalidError(`no attempt of \`${text}\` is running: call this during its work`);
+  const { scope, key, attempt, on_death, retention_ms, fingerprint, note } = record;
+  const then = [
+    { idempotency_fail: { scope, key, attempt, retryable: true } },
+    { idempotency_begin: { scope, key, on_death, retention_ms, fingerprint, note } },
+  ];
+  type Replaced = { answers: [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
+  const { granted } = (await client.change<Replaced>("txn:run", { then })).answers[1].idempotency_begin;
+  await client.change("idempotency:fail", { scope, key, attempt: granted.attempt, unknown: true });
+}
+
+async function revokeLock(client: Client, name: string): Promise<void> {
+  const { holders } = (await client.read<{ lock: { holders: { token: string }[] } }>("locks:get", { name })).lock;
+  if (holders.length === 0) throw new InvalidError(`the lock \`${name}\` is not held: call this while it is`);
+  for (const expected_token of new Set(holders.map(({ token }) => token))) {
+    await client.change("locks:force-release", { name, expected_token, reason: "revoked by a test" });
+  }
+}
+
+async function launch(): Promise<{ endpoint: string; kill: () => Promise<void> }> {
+  const binary = process.env["TENURE_BINARY"] || installedBinary();
+  const env = Object.fromEntries(Object.entries(process.env).filter(([name]) => !name.startsWith("TENURE_")));
+  // If this process ends or is killed, the pipe closes, and the server removes its directory.
+  const child = spawn(binary, ["serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"], { env });
+  const exited = new Promise<void>((resolve) => child.once("exit", () => resolve()));
+  let [output, log] = ["", ""];
+  child.stderr.on("data", (text) => (log += text));
+  const endpoint = await new Promise<string>((resolve, reject) => {
+    const fail = (why: string) => reject(new TenureError("UNAVAILABLE", why));
+    const hint = "run `npm install --save-dev tenure-server`, or set TENURE_BINARY to the program's path";
+    child.on("error", (error) => fail(`\`tenure\` cannot be started (${error.message}): ${hint}`));
+    child.once("close", () => fail(`\`${binary} serve --dev\` has failed: ${log}`));
+    child.stdout.on("data", (text) => (output += text).endsWith("\n") && resolve(output.trim()));
+  });
+  // A test that forgets to stop the server must not keep the process alive.
+  for (const handle of [child, child.stdin, child.stdout, child.stderr]) (handle as Socket).unref();
+  const kill = () => {
+    child.ref();
+    child.kill();
+    return exited;
+  };
+  return { endpoint, kill };
+}
+
+/** The program of the package `tenure-server`, or else the one on the `PATH`. */
+function installedBinary(): string {
+  try {
+    return createRequire(join(process.cwd(), "package.json")).resolve("tenure-server/bin/tenure");
+  } catch {
+    return "tenure";
+  }
+}
+
+/** Returns a function that restores the environment. */
+function replaceEnvironment(endpoint: string): () => void {
+  const removeAll = () => {
+    const found = Object.entries(process.env).filter(([name]) => name.startsWith("TENURE_") && !KEPT.includes(name));
+    for (const [name] of found) delete process.env[name];
+    return Object.fromEntries(found);
+  };
+  const before = removeAll();
+  process.env["TENURE_ENDPOINTS"] = endpoint;
+  return () => {
+    removeAll();
+    Object.assign(process.env, before);
+  };
+}

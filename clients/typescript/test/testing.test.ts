@@ -1,0 +1,91 @@
+// `tenure-client/testing`. `production` is the server that no test of a user may reach.
+
+import assert from "node:assert/strict";
+import { once } from "node:events";
+import { mkdtempSync, readdirSync, rmSync } from "node:fs";
+import http from "node:http";
+import type { AddressInfo } from "node:net";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { test } from "node:test";
+
+import { Client } from "tenure-client";
+import { tenureServer, type TestServer } from "tenure-client/testing";
+
+import { Program, serve, soon, until } from "./server.js";
+
+const production = (await serve()).client;
+
+test("all clients use the empty server, and are restored", async (t) => {
+  const visits = production.counter("visits");
+  await visits.add(100);
+  Object.assign(process.env, { TENURE_NAMESPACE: "production", TENURE_CACERT: "/missing/ca.crt" });
+  t.after(() => ["TENURE_NAMESPACE", "TENURE_CACERT"].forEach((name) => delete process.env[name]));
+  const before = { ...process.env };
+  let cached: Client | undefined;
+  for (let round = 0; round < 2; round++) {
+    const server = await tenureServer(t);
+    await assert.rejects(tenureServer(), /still running/);
+    for (const client of [production, new Client(), (cached ??= new Client())]) await client.counter("visits").add(1);
+    await visits.add(1);
+    assert.equal(await server.client.counter("visits").get(), 4);
+    await server.stop();
+  }
+  assert.deepEqual({ ...process.env }, before);
+  assert.equal(await visits.get(), 100);
+});
+
+test("a worker ends with its test, and takes no real job", async (t) => {
+  const server = await tenureServer(t);
+  let isHandled = false;
+  const working = production.worker("mails", () => (isHandled = true));
+  await server.client.enqueue("mails", "");
+  await until("the job", () => isHandled);
+  await server.stop();
+  await soon("the end of the worker", working);
+});
+
+test("a route from before the test can crash", async (t) => {
+  let server: TestServer;
+  const keys = production.idempotent({ service: "shop", caller: () => "ann" });
+  const shop = http.createServer((request, response) => {
+    keys(request, response, () => void server.expireAttempt("order-43").finally(() => response.end("paid")));
+  });
+  await once(shop.listen(0, "127.0.0.1"), "listening");
+  t.after(() => shop.close().closeAllConnections());
+  server = await tenureServer(t);
+  const url = `http://127.0.0.1:${(shop.address() as AddressInfo).port}/pay`;
+  const pay = () => fetch(url, { method: "POST", headers: { "idempotency-key": "order-43" } });
+  await pay().catch(() => {});
+  assert.equal((await pay()).status, 409);
+  const { records } = await server.client.read<any>("idempotency", { all_scopes: true });
+  assert.equal(records[0].state, "needs-reconcile");
+});
+
+test("an expired attempt follows `onDeath`", async (t) => {
+  const server = await tenureServer(t);
+  const crash = async () => {
+    await server.expireAttempt("mail");
+    throw new Error("this failure must not make a retry look safe");
+  };
+  await assert.rejects(production.once("mail", { onDeath: "skip" }, crash), /look safe/);
+  assert((await production.once("mail", crash)).unconfirmed);
+  for (const helper of [server.expireAttempt, server.revokeLock]) await assert.rejects(helper("mail"), /call this/);
+});
+
+const start = 'await (await import("tenure-client/testing")).tenureServer(); console.log("ready");';
+
+test("a missing program is explained", async () => {
+  const program = new Program(["--input-type=module", "-e", start], "impatient", { TENURE_BINARY: "/missing/tenure" });
+  await program.says("or set TENURE_BINARY");
+});
+
+test("a killed test run leaves nothing", async (t) => {
+  const TMPDIR = mkdtempSync(join(tmpdir(), "tenure-testing-"));
+  t.after(() => rmSync(TMPDIR, { recursive: true }));
+  const program = new Program(["--input-type=module", "-e", `${start} process.stdin.resume();`], "impatient", { TMPDIR });
+  await program.says("ready");
+  assert.equal(readdirSync(TMPDIR).length, 1);
+  program.kill("SIGKILL");
+  await until("the directory is removed", () => readdirSync(TMPDIR).length === 0);
+});
