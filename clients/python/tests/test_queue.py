@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import io
+import logging
 import re
 import signal
 import sys
@@ -127,7 +129,13 @@ def test_what_a_handler_raises_decides(client: tenure.Client, name: str) -> None
 
 
 @pytest.mark.filterwarnings("ignore:coroutine")
-def test_no_handler_ends_its_worker_or_its_job_unseen(client: tenure.Client, name: str) -> None:
+def test_no_handler_ends_its_worker_or_its_job_unseen(
+    client: tenure.Client, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # pytest-xdist cannot pass on a captured log that contains a lone surrogate.
+    monkeypatch.setattr(logging.getLogger("tenure"), "propagate", False)
+    monkeypatch.setattr(logging, "lastResort", logging.StreamHandler(io.StringIO()))
+
     class Silent(Exception):
         def __str__(self) -> str:
             raise RuntimeError("no text")

@@ -85,8 +85,8 @@ export class JobError extends Error {
 /** The wait of one receive. Proxies allow longer calls. */
 const RECEIVE_MS = 15_000;
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 5000];
-/** The longest pause between two checks whether a server answers again. */
-const PROBE_MAX_MS = 1000;
+/** The pause between two checks whether a server answers again. */
+const PROBE_EVERY_MS = 500;
 /** The pause between the tries of a stopping worker to end its wait for jobs. */
 const LEAVE_AGAIN_MS = 300;
 /** How long a stopping worker waits for a handler after it aborted its signal. */
@@ -285,8 +285,7 @@ class Worker {
   readonly #receive: Body;
   readonly #handler: Handler;
   readonly #onError: WorkerOptions["onError"];
-  /** The last message in the log says that no server can be reached. */
-  #isOffline = false;
+  #isCheckingConnection = false;
 
   constructor(calls: Calls, queue: string, options: WorkerOptions, handler: Handler) {
     this.#calls = calls;
@@ -305,7 +304,7 @@ class Worker {
     let pause = PAUSE_MIN_MS;
     // Its ack is sent with the next receive.
     let finished: Job | undefined;
-    await this.#awaitServer();
+    void this.#checkConnection();
     while (!this.stopping.signal.aborted) {
       try {
         const [job] = await this.#next(receive, finished);
@@ -313,7 +312,7 @@ class Worker {
         finished = job && (await this.#attend(job)) ? job : undefined;
         pause = PAUSE_MIN_MS;
       } catch (error) {
-        if (!(error instanceof RefusedError)) await this.#awaitServer();
+        if (!(error instanceof RefusedError)) void this.#checkConnection();
         // The job is done even if the next receive failed, so its ack is sent alone.
         if (finished) await this.#ack(finished);
         finished = undefined;
@@ -322,6 +321,7 @@ class Worker {
           this.stopping.abort();
           throw error;
         }
+        // A worker keeps its process alive even if no server can be reached.
         await sleep(pause, this.stopping.signal).catch(() => {});
         pause = Math.min(pause * 2, PAUSE_MAX_MS);
       }
@@ -330,27 +330,28 @@ class Worker {
   }
 
   /**
-   * Waits until a server answers, and logs the beginning and the end of an outage.
+   * Logs the beginning and the end of an outage, if there is one. No job waits for this.
    *
    * A receive cannot show either in time, because a healthy server is silent too while it has no
    * job. It may also fail because of a single server, or of a proxy that ends long calls.
    */
-  async #awaitServer(): Promise<void> {
+  async #checkConnection(): Promise<void> {
+    if (this.#isCheckingConnection) return;
+    this.#isCheckingConnection = true;
     const { signal } = this.stopping;
-    for (let pause = PAUSE_MIN_MS; !signal.aborted; pause = Math.min(pause * 2, PROBE_MAX_MS)) {
-      const probe = this.#calls.read("/v1/queues:get", { name: this.#queue }, { signal, retry: false });
-      const outcome = await named("receive", probe).catch((error: unknown) => error);
-      if (signal.aborted) return;
-      const isOffline = outcome instanceof UnavailableError;
-      if (isOffline !== this.#isOffline) {
-        const state = isOffline ? `cannot reach a server, and keeps trying: ${outcome.message}` : "is connected again";
-        log(`the worker of \`${this.#queue}\` ${state}`);
-      }
-      this.#isOffline = isOffline;
-      if (!isOffline) return;
-      // A worker keeps its process alive even if no server can be reached.
-      await sleep(pause, signal).catch(() => {});
+    const probe = async () => {
+      const reading = this.#calls.read("/v1/queues:get", { name: this.#queue }, { signal, retry: false });
+      const outcome = await named("receive", reading).catch((error: unknown) => error);
+      return outcome instanceof UnavailableError && !signal.aborted ? outcome.message : undefined;
+    };
+    const why = await probe();
+    if (why !== undefined) {
+      log(`the worker of \`${this.#queue}\` cannot reach a server, and keeps trying: ${why}`);
+      do await idle(PROBE_EVERY_MS);
+      while ((await probe()) !== undefined);
+      if (!signal.aborted) log(`the worker of \`${this.#queue}\` is connected again`);
     }
+    this.#isCheckingConnection = false;
   }
 
   /**
@@ -493,7 +494,7 @@ class Worker {
       const { signal } = this.stopping;
       await this.#calls.repeat(path, said, { signal, retry: false }).catch(async (error: unknown) => {
         if (error instanceof RefusedError) throw error;
-        await this.#awaitServer();
+        void this.#checkConnection();
         await this.#calls.insist(path, said, () => !job.isLost, signal);
       });
       this.count[verb === "nack" ? "failed" : "released"] += 1;

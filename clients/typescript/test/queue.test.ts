@@ -188,10 +188,10 @@ describe("workers", { concurrency: true }, () => {
     way.isDown = true;
     const options = { signal: stop.signal, concurrency: 3 };
     const working = new Client({ endpoints: way.address }).worker("offline", options, () => {});
-    await until("several tries", () => way.connections > 6);
+    await until("several tries", () => way.connections > 9 && logOf("offline").length > 0);
     assert.equal(logOf("offline").length, 1);
     way.isDown = false;
-    await until("the waits of the worker", () => way.count("queues:receive") === 3);
+    await until("the end of the outage", () => logOf("offline").length === 2);
     way.isDown = true;
     way.cut();
     await until("the second outage", () => logOf("offline").length === 3);

@@ -180,9 +180,7 @@ class WorkerBase(HasCore):
         self._stopping = False
         self._quiet_since = 0.0
         """When the worker was stopped, or when it last had something new to report."""
-        self._is_offline = False
-        """The last message in the log says that no server can be reached."""
-        self._offline_mutex = threading.Lock()
+        self._checking_connection = threading.Lock()
 
     def stop(self) -> None:
         """Takes no new jobs. `run` returns when the running jobs have ended. Any thread may call
@@ -202,7 +200,7 @@ class WorkerBase(HasCore):
 
     def _loop(self) -> Steps[None]:
         receiver, pause = secrets.token_hex(8), PAUSE_MIN
-        yield from self._await_server()
+        self._core.background.spawn(self._check_connection())
         while True:
             # In this order, because `stop` first sets `_stopping` and then reads `_waiting`.
             self._waiting.add(receiver)
@@ -211,14 +209,12 @@ class WorkerBase(HasCore):
                     return
                 jobs = yield from self._receive(receiver)
             except (Unavailable, Unknown, TooMuch):
-                jobs = None
-            finally:
-                self._waiting.discard(receiver)
-            if jobs is None:
-                yield from self._await_server()
+                self._core.background.spawn(self._check_connection())
                 yield Pause(pause)
                 pause = min(pause * 2, PAUSE_MAX)
                 continue
+            finally:
+                self._waiting.discard(receiver)
             pause = PAUSE_MIN
             for job in jobs:
                 try:
@@ -226,35 +222,37 @@ class WorkerBase(HasCore):
                 finally:
                     job._lease.end("this worker is done with it")
 
-    def _await_server(self) -> Steps[None]:
-        """Waits until a server answers, and logs the beginning and the end of an outage.
+    def _check_connection(self) -> Steps[None]:
+        """Logs the beginning and the end of an outage, if there is one. No job waits for this.
 
         A receive call cannot show either in time, because a healthy server is silent too while it
         has no job. It may also fail because of a single member, or of a proxy that ends long calls.
         """
-        pause = PAUSE_MIN
-        while not self._stopping:
-            try:
-                with contextlib.suppress(Refused):
-                    yield from self._core.ask("/v1/queues:get", {"name": self._queue}, retry=False)
-            except Unavailable as error:
-                if self._set_offline(True):
-                    named(error, "worker")
-                    message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
-                    log.warning(message, self._queue, error)
-                yield Pause(pause)
-                pause = min(pause * 2, PAUSE_MAX)
-            else:
-                if self._set_offline(False):
-                    # A log that shows the outage must show its end, so the level is the same.
-                    log.warning("the worker of `%s` is connected again", self._queue)
+        if not self._checking_connection.acquire(blocking=False):
+            return
+        try:
+            error = yield from self._probe()
+            if error is None:
                 return
+            message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
+            log.warning(message, self._queue, error)
+            while (yield from self._probe()):
+                yield Pause(AGAIN)
+            if not self._stopping:
+                # A log that shows the outage must show its end, so the level is the same.
+                log.warning("the worker of `%s` is connected again", self._queue)
+        finally:
+            self._checking_connection.release()
 
-    def _set_offline(self, is_offline: bool) -> bool:
-        """Returns whether this is a change."""
-        with self._offline_mutex:
-            before, self._is_offline = self._is_offline, is_offline
-        return before != is_offline
+    def _probe(self) -> Steps[Optional[Unavailable]]:
+        """Returns why no server answers, unless one does or the worker has stopped."""
+        try:
+            with contextlib.suppress(Refused):
+                yield from self._core.ask("/v1/queues:get", {"name": self._queue}, retry=False)
+        except Unavailable as error:
+            named(error, "worker")
+            return None if self._stopping else error
+        return None
 
     def _receive(self, receiver: str) -> Steps[List[Job]]:
         core, sent = self._core, now()
@@ -336,7 +334,7 @@ class WorkerBase(HasCore):
             try:
                 yield from self._core.change(path, body, retry=False)
             except Error:
-                yield from self._await_server()
+                self._core.background.spawn(self._check_connection())
                 # An ack still counts after the lease, unless the job was delivered again.
                 lease = None if path == _ACK else job._lease
                 yield from self._core.until_answered(path, body, lease)
