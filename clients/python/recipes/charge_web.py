@@ -11,4 +11,4 @@ app = flask.Flask(__name__)
     service="shop",
 )
 def charge_order(order: str) -> flask.Response:
-    return flask.Response(charge(order, flask.request.headers["Idempotency-Key"]), 201)
+    return flask.Response(charge(order, tenure.effect_key()), 201)

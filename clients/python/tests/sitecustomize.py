@@ -56,3 +56,5 @@ if ROLE != "dies":
         vars(tenure)[name] = lasting(
             vars(tenure)[name], "visibility" if name == "worker" else "ttl"
         )
+# A retry would wait for a service that a test has killed.
+(tenure.Client.idempotent.__kwdefaults__ or {})["wait"] = 0

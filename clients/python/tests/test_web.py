@@ -5,32 +5,26 @@ from __future__ import annotations
 import asyncio
 import json
 import threading
-from typing import Any, Callable, Dict, Iterator, List, NamedTuple, Optional, Union
+import uuid
+from typing import Any, AsyncIterator, Callable, Dict, Iterator, List, NamedTuple, Optional, Union
 
-import django
+import django.http
+import django.test
+import django_site
 import fastapi
 import fastapi.responses
 import fastapi.testclient
 import flask
 import pytest
 import tenure
-from conftest import Server
-from django.conf import settings as django_settings
+import werkzeug
+from conftest import HERE, Server
+from django.utils.decorators import method_decorator
+from django.views import View
 from patience import SOON
-
-django_settings.configure(
-    ROOT_URLCONF=__name__,
-    ALLOWED_HOSTS=["*"],
-    DEBUG_PROPAGATE_EXCEPTIONS=True,
-    REST_FRAMEWORK={"UNAUTHENTICATED_USER": None},
-)
-django.setup()
-
-import django.http  # noqa: E402
-import django.test  # noqa: E402
-import django.urls  # noqa: E402
-
-urlpatterns: List[Any] = []
+from starlette.applications import Starlette
+from starlette.routing import Route, Router
+from tenure._steps import Pause
 
 
 class ProviderError(Exception):
@@ -44,11 +38,13 @@ class Shop:
 
     def __init__(self) -> None:
         self.paid: List[str] = []
+        self.effect_keys: List[str] = []
         self.inside, self.go_on = threading.Event(), threading.Event()
         self.go_on.set()
 
     def pay(self, kind: str) -> Dict[str, Any]:
         self.paid.append(kind)
+        self.effect_keys.append(tenure.effect_key())
         self.inside.set()
         assert self.go_on.wait(SOON)
         if kind == "bug":
@@ -64,18 +60,21 @@ class Response(NamedTuple):
 
 # Sends `POST /pay/<kind>`.
 Send = Callable[..., Response]
-KEY = "HTTP_IDEMPOTENCY_KEY"
 
 
 def options() -> Dict[str, Any]:
     return {
         "key": lambda request: request.headers["Idempotency-Key"],
         "caller": lambda request: request.headers["X-User"],
+        "wait": 0,
     }
 
 
 def chunks(kind: str, paid: Dict[str, Any]) -> Iterator[bytes]:
     yield json.dumps(paid).encode()
+    if kind == "broken":
+        raise ProviderError("in the stream")
+    yield tenure.effect_key().encode()
     yield b"x" * (300_000 if kind == "large" else 3)
 
 
@@ -94,9 +93,11 @@ def in_flask(client: tenure.Client, shop: Shop) -> Send:
         paid = shop.pay(kind)
         if kind == "refused":
             flask.abort(403)
+        if kind == "missing":
+            flask.abort(404)
         if kind == "file":
             return flask.send_file(__file__)
-        if kind in ("stream", "large"):
+        if kind in ("stream", "large", "broken"):
             return flask.Response(chunks(kind, paid))
         if kind in ("final", "retryable"):
             return paid, 500, {"Idempotency-Outcome": kind}
@@ -120,36 +121,53 @@ def reading(get_response: Any) -> Any:
     return serve
 
 
-def in_django(client: tenure.Client, shop: Shop, is_async: bool) -> Send:
+def in_django(client: tenure.Client, shop: Shop, style: str, entry: str) -> Send:
     def pay(request: Any, kind: str) -> Any:
         assert "X-Read" not in request.headers or request.POST["eur"]
         paid = shop.pay(kind)
         if kind == "refused":
             raise django.core.exceptions.PermissionDenied
+        if kind == "missing":
+            raise django.http.Http404
         if kind == "file":
             return django.http.FileResponse(open(__file__, "rb"))
-        if kind in ("stream", "large"):
+        if kind in ("stream", "large", "broken"):
             return django.http.StreamingHttpResponse(chunks(kind, paid))
         if kind in ("final", "retryable"):
             return django.http.JsonResponse(paid, status=500, headers={"Idempotency-Outcome": kind})
         return django.http.JsonResponse(paid, status=201)
 
     async def pay_async(request: Any, kind: str) -> Any:
-        return await asyncio.get_running_loop().run_in_executor(None, pay, request, kind)
+        return await asyncio.to_thread(pay, request, kind)
 
-    return sent_by_django(client.idempotent(**options())(pay_async if is_async else pay))
+    idempotent = client.idempotent(**options())
+    if style == "class":
+
+        @method_decorator(idempotent, name="dispatch")
+        class Pay(View):  # type: ignore[misc]
+            post = staticmethod(pay_async)
+
+        return sent_by_django(Pay.as_view(), entry)
+    if style == "ninja":
+        import ninja
+
+        api = ninja.NinjaAPI(urls_namespace=uuid.uuid4().hex)
+
+        @api.post("/{kind}", response={201: Dict[str, int]})
+        @idempotent
+        def pay_in_ninja(request: django.http.HttpRequest, kind: str) -> Any:
+            return ninja.Status(201, shop.pay(kind)) if kind == "card" else pay(request, kind)
+
+        return sent_by_django(api.urls, entry, "pay/")
+    return sent_by_django(idempotent(pay_async if style == "async" else pay), entry)
 
 
-def sent_by_django(handler: Any) -> Send:
-    urlpatterns[:] = [django.urls.path("pay/<kind>", handler)]
-    django.urls.clear_url_caches()
-    django_settings.MIDDLEWARE = [f"{__name__}.reading"]
+def sent_by_django(handler: Any, entry: str = "test", route: str = "pay/<kind>") -> Send:
+    post = django_site.serve(route, handler, [f"{__name__}.reading"], entry, raises=True)
 
     def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
-        browser = django.test.Client()
-        answer = browser.post(f"/pay/{kind}", body, content_type, headers=headers)
-        body = b"".join(answer.streaming_content) if answer.streaming else answer.content
-        return Response(answer.status_code, body, dict(answer.items()))
+        answer = post(f"/pay/{kind}", body, {**headers, "Content-Type": content_type})
+        return Response(answer.status, answer.body, dict(answer.headers))
 
     return send
 
@@ -167,9 +185,11 @@ def in_rest(client: tenure.Client, shop: Shop) -> Send:
             paid = shop.pay(kind)
             if kind == "refused":
                 raise exceptions.PermissionDenied
+            if kind == "missing":
+                raise exceptions.NotFound
             if kind == "file":
                 return django.http.FileResponse(open(__file__, "rb"))
-            if kind in ("stream", "large"):
+            if kind in ("stream", "large", "broken"):
                 return django.http.StreamingHttpResponse(chunks(kind, paid))
             if kind in ("final", "retryable"):
                 return response.Response(paid, 500, headers={"Idempotency-Outcome": kind})
@@ -191,9 +211,11 @@ def in_fastapi(
         paid = shop.pay(kind)
         if kind == "refused":
             raise fastapi.HTTPException(403)
+        if kind == "missing":
+            raise fastapi.HTTPException(404)
         if kind == "file":
             return fastapi.responses.FileResponse(__file__)
-        if kind in ("stream", "large"):
+        if kind in ("stream", "large", "broken"):
             return fastapi.responses.StreamingResponse(chunks(kind, paid))
         if kind in ("final", "retryable"):
             headers = {"Idempotency-Outcome": kind}
@@ -206,7 +228,7 @@ def in_fastapi(
         @client.idempotent(**options())
         async def pay(kind: str, response: fastapi.Response) -> Any:
             response.headers["X-Kind"] = kind
-            return await asyncio.get_running_loop().run_in_executor(None, answer, kind)
+            return await asyncio.to_thread(answer, kind)
 
     else:
 
@@ -230,7 +252,11 @@ def shop() -> Shop:
 
 
 @pytest.fixture(
-    params=["flask", "django", "django async", "django rest", "fastapi", "fastapi in threads"]
+    params=[
+        *("flask", "fastapi", "fastapi in threads", "django rest", "django ninja wsgi"),
+        *("django sync test", "django sync wsgi", "django sync asgi"),
+        *("django async test", "django async asgi", "django class asgi"),
+    ]
 )
 def pay(request: Any, server: Server, client: tenure.Client, shop: Shop, name: str) -> Send:
     if request.param == "flask":
@@ -238,7 +264,7 @@ def pay(request: Any, server: Server, client: tenure.Client, shop: Shop, name: s
     elif request.param == "django rest":
         send = in_rest(client, shop)
     elif request.param.startswith("django"):
-        send = in_django(client, shop, is_async="async" in request.param)
+        send = in_django(client, shop, *request.param.split()[1:])
     elif request.param == "fastapi":
         send = in_fastapi(tenure.AsyncClient(server.address), shop, True)
     else:
@@ -383,6 +409,37 @@ def test_a_refusal_frees_the_key_and_a_bug_does_not(pay: Send, shop: Shop) -> No
     assert shop.paid == ["refused", "refused", "bug"]
 
 
+def test_a_raised_4xx_is_stored_and_a_corrected_request_may_use_its_key(
+    pay: Send, shop: Shop
+) -> None:
+    first, again = pay("missing"), pay("missing")
+    assert (first.status, again.status, again.body) == (404, 404, first.body)
+    assert (is_replay(again), shop.paid) == (True, ["missing"])
+    assert (pay("missing", body=b"{}").status, len(shop.paid)) == (404, 2)
+
+
+def test_a_stream_that_breaks_is_unknown(pay: Send, shop: Shop) -> None:
+    with pytest.raises(ProviderError):
+        pay("broken")
+    assert (b"needs-reconcile" in pay("broken").body, shop.paid) == (True, ["broken"])
+
+
+def test_the_effect_key_is_the_same_for_each_attempt_of_one_caller(pay: Send, shop: Shop) -> None:
+    pay("retryable"), pay("retryable"), pay("retryable", user="bob")
+    first, again, other = shop.effect_keys
+    assert first == again != other
+    with pytest.raises(tenure.Invalid, match="inside a handler"):
+        tenure.effect_key()
+
+
+def test_a_body_may_have_16_mib(pay: Send, shop: Shop) -> None:
+    def upload(key: str, size: int) -> int:
+        return pay(key=key, body=bytes(size), content_type="image/png").status
+
+    assert [upload("1", 16 << 20), upload("2", (16 << 20) + 1)] == [201, 413]
+    assert shop.paid == ["card"]
+
+
 def test_a_handler_says_itself_what_its_answer_means(pay: Send, shop: Shop) -> None:
     answers = [pay(kind) for kind in ("final", "final", "retryable", "retryable")]
     assert [one.status for one in answers] == [500] * 4
@@ -407,3 +464,170 @@ def test_forms_are_equal_whatever_their_boundary_and_token(
     forms = [form("one", 30), form("other", 30), form("one", 31)]
     assert [pay(**one, **headers).status for one in forms] == [201, 201, 422]
     assert shop.paid == ["card"]
+
+
+def test_bytes_that_a_parser_would_replace_are_compared(client: tenure.Client, shop: Shop) -> None:
+    """Each framework decodes both values as U+FFFD."""
+    sends = [in_flask(client, shop), in_fastapi(client, shop, False)]
+    for send in [*sends, in_django(client, shop, "sync", "wsgi")]:
+        headers = {"X-User": uuid.uuid4().hex, "Idempotency-Key": "1", "X-Read": "1"}
+        kind = "application/x-www-form-urlencoded"
+        bodies = (b"eur=%FE", b"eur=%FE", b"eur=%FF")
+        assert [send("card", headers, body, kind).status for body in bodies] == [201, 201, 422]
+
+
+SHARED = json.loads((HERE.parents[2] / "tests/conformance/idempotency.json").read_text())
+
+
+def test_statuses_mean_the_same_as_in_all_clients(client: tenure.Client, name: str) -> None:
+    app, ran = flask.Flask("shop"), []
+
+    @app.post("/<int:number>")
+    @client.idempotent(caller=lambda request: name)
+    def respond(number: int) -> Any:
+        ran.append(number)
+        example = SHARED["statuses"][number]
+        return "", example["status"], {"Idempotency-Outcome": example.get("outcome", "")}
+
+    for number, example in enumerate(SHARED["statuses"]):
+        for _ in range(2):
+            again = app.test_client().post(f"/{number}", headers={"Idempotency-Key": "1"})
+        found = "release" if ran.count(number) == 2 else "unknown"
+        found = "store" if "Idempotent-Replayed" in again.headers else found
+        assert found == example["is"], example
+        assert again.status_code == (409 if found == "unknown" else example["status"])
+
+
+def test_the_defaults_are_those_of_all_clients(client: tenure.Client) -> None:
+    rule = client.idempotent(caller=str)
+    assert SHARED["defaults"] == {
+        "max_body_bytes": rule.max_body,
+        "wait_ms": rule.wait * 1000,
+        "retention_ms": rule.options["retention_ms"],
+        "key_retention_ms": rule.options["key_retention_ms"],
+    }
+
+
+def test_a_retry_waits_for_the_first_response(
+    client: tenure.Client, shop: Shop, name: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = flask.Flask("shop")
+
+    @app.post("/pay")
+    @client.idempotent(key=lambda request: "1", caller=lambda request: name, wait=SOON)
+    def pay() -> Any:
+        return shop.pay("card")
+
+    def pause(seconds: float) -> Pause:
+        shop.go_on.set()
+        return Pause(seconds)
+
+    monkeypatch.setattr("tenure._idempotent.Pause", pause)
+    shop.go_on.clear()
+    first = threading.Thread(target=app.test_client().post, args=["/pay"])
+    first.start()
+    assert shop.inside.wait(SOON)
+    assert (app.test_client().post("/pay").json, shop.paid) == ({"payment": 1}, ["card"])
+    first.join()
+
+
+def test_a_form_whose_csrf_token_is_refused_runs_again(client: tenure.Client, name: str) -> None:
+    app = flask.Flask("shop")
+
+    @app.post("/pay")
+    @client.idempotent(key=lambda request: request.form["key"], caller=lambda request: name)
+    def pay() -> Any:
+        return "", 201 if flask.request.form["csrf_token"] == "new" else 400
+
+    forms = [{"key": "1", "csrf_token": token} for token in ("old", "new")]
+    assert [app.test_client().post("/pay", data=form).status_code for form in forms] == [400, 201]
+
+
+def test_fastapi_takes_the_caller_from_a_dependency(client: tenure.Client, name: str) -> None:
+    app = fastapi.FastAPI()
+
+    def user(authorization: str = fastapi.Header()) -> str:
+        return f"{name}-{authorization}"
+
+    @app.post("/pay")
+    @client.idempotent(caller=fastapi.Depends(user))
+    def pay() -> str:
+        return uuid.uuid4().hex
+
+    def post(user: str) -> Any:
+        headers = {"Authorization": user, "Idempotency-Key": "1"}
+        return fastapi.testclient.TestClient(app).post("/pay", headers=headers).json()
+
+    assert post("ann") == post("ann") != post("bob")
+    parameters = app.openapi()["paths"]["/pay"]["post"]["parameters"]
+    found = {(one["in"], one["name"]) for one in parameters}
+    assert found == {("header", "Idempotency-Key"), ("header", "authorization")}
+
+
+@pytest.mark.skipif(not hasattr(fastapi, "sse"), reason="this FastAPI has no routes with `yield`")
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_route_of_fastapi_may_yield(
+    client: tenure.Client, shop: Shop, name: str, is_async: bool
+) -> None:
+    def events() -> Iterator[Dict[str, int]]:
+        yield shop.pay("card")
+
+    async def async_events() -> AsyncIterator[Dict[str, int]]:
+        yield shop.pay("card")
+
+    app, idempotent = fastapi.FastAPI(), client.idempotent(caller=lambda request: name)
+    route = app.post("/pay", response_class=fastapi.sse.EventSourceResponse)
+    route(idempotent(async_events) if is_async else idempotent(events))
+    browser = fastapi.testclient.TestClient(app, headers={"Idempotency-Key": "1"})
+    first, again, other = (browser.post("/pay", content=body) for body in ("a", "a", "b"))
+    assert first.text.startswith('data: {"payment":')
+    assert (again.text, again.headers["idempotent-replayed"]) == (first.text, "true")
+    assert (other.status_code, other.json()["status"], shop.paid) == (422, 422, ["card"])
+
+
+def test_a_route_of_starlette_runs_once(client: tenure.Client, shop: Shop, name: str) -> None:
+    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    async def pay(request: Any) -> Any:
+        return fastapi.responses.JSONResponse([shop.pay("card"), await request.json()])
+
+    routes = [Route("/pay", pay, methods=["POST"])]
+    browser = fastapi.testclient.TestClient(Starlette(routes=routes))
+    assert [browser.post("/pay", json=7).json() for _ in range(2)] == [[{"payment": 1}, 7]] * 2
+    # Nothing has wrapped a bare router, so the outcome could only be guessed.
+    with pytest.raises(tenure.Invalid, match="AsgiMiddleware"):
+        fastapi.testclient.TestClient(Router(routes)).post("/pay", json=7)
+    browser = fastapi.testclient.TestClient(tenure.AsgiMiddleware(Router(routes)))
+    assert (browser.post("/pay", json=7).status_code, shop.paid) == (200, ["card"])
+
+
+def test_flask_fails_if_it_cannot_see_the_outcome(client: tenure.Client, name: str) -> None:
+    app = flask.Flask("shop")
+    app.config["PROPAGATE_EXCEPTIONS"] = True
+    app.post("/pay")(client.idempotent(caller=lambda request: name)(lambda: "paid"))
+    with pytest.raises(tenure.Invalid, match="WsgiMiddleware"):
+        werkzeug.Client(app.wsgi_app).post("/pay", environ_base={"REMOTE_ADDR": "10.0.0.7"})
+
+
+def test_unit_tests_can_call_handlers_directly(
+    client: tenure.Client, shop: Shop, name: str
+) -> None:
+    idempotent: Any = client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    view = idempotent(lambda request: django.http.JsonResponse(shop.pay("django")))
+    handler = idempotent(lambda kind: shop.pay(kind))
+    for _ in range(2):
+        assert json.loads(view(django.test.RequestFactory().post("/a")).content) == {"payment": 1}
+        with flask.Flask("shop").test_request_context("/b", method="POST"):
+            assert flask.make_response(handler("flask")).json == {"payment": 2}
+    # A function of FastAPI has no request then.
+    assert handler("fastapi") == {"payment": 3}
+
+
+def test_the_default_client_is_chosen_for_each_request(
+    client: tenure.Client, name: str, reserved: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = flask.Flask("shop")
+    monkeypatch.setattr("tenure._default.default", lambda: tenure.Client(reserved, timeout=0.1))
+    app.post("/pay")(tenure.idempotent(key=lambda _: "1", caller=lambda _: name)(lambda: "paid"))
+    assert app.test_client().post("/pay").status_code == 503
+    monkeypatch.setattr("tenure._default.default", lambda: client)
+    assert app.test_client().post("/pay").status_code == 200

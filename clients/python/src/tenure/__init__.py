@@ -49,8 +49,10 @@ from ._errors import (
     Unknown,
     WaitEnded,
 )
+from ._exchange import effect_key
 from ._kv import Record, Txn, TxnResult
 from ._locks import AsyncGrant, Grant, Leader
+from ._middleware import AsgiMiddleware, WsgiMiddleware
 from ._once import Attempt, Once
 from ._queue import AsyncWorker, Job, Reject, Retry, Worker
 from ._reserve import AsyncHold, Hold
@@ -58,6 +60,7 @@ from ._session import AsyncSession, Session
 from ._settings import Settings
 
 __all__ = [
+    "AsgiMiddleware",
     "AsyncClient",
     "AsyncGrant",
     "AsyncHold",
@@ -98,8 +101,10 @@ __all__ = [
     "Unknown",
     "WaitEnded",
     "Worker",
+    "WsgiMiddleware",
     "add",
     "create_pool",
+    "effect_key",
     "enqueue",
     "exit_on_sigterm",
     "get",

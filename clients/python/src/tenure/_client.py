@@ -27,9 +27,10 @@ from . import _kv, _locks, _once, _queue, _reserve, _session, _settings
 from ._core import Core, payload
 from ._errors import Invalid
 from ._http import locate
-from ._idempotent import RETENTION, Caller, Rule
+from ._idempotent import KEY_RETENTION, RETENTION, WAIT, Rule
 from ._idempotent import TTL as ATTEMPT_TTL
 from ._locks import AsyncLock, Lock, LockBase
+from ._middleware import MAX_BODY
 from ._queue import GRACE, AsyncWorker, ErrorHook, Handler, Worker, WorkerBase
 from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
@@ -171,11 +172,14 @@ class ClientBase(Redirectable, Generic[L, W]):
     def idempotent(
         self,
         *,
-        caller: Callable[[Any], Caller],
-        key: Optional[Callable[[Any], Optional[str]]] = None,
+        caller: Callable[[Any], object],
+        key: Optional[Callable[[Any], object]] = None,
         service: Optional[str] = None,
         ttl: float = ATTEMPT_TTL,
+        wait: float = WAIT,
         retention: float = RETENTION,
+        key_retention: float = KEY_RETENTION,
+        max_body: int = MAX_BODY,
         on_death: Literal["ask", "retry"] = "ask",
     ) -> Rule:
         """A decorator for handlers of Flask, Django and FastAPI, below the route. If a request is
@@ -185,19 +189,26 @@ class ClientBase(Redirectable, Generic[L, W]):
             def pay(request): ...
 
         A POST or PATCH without a key is refused with 400. A key belongs to the service, the caller,
-        the method and the path.
+        the method and the path. The response is stored after the application has committed. In the
+        handler, `tenure.effect_key()` returns a key for a payment provider.
 
         caller: returns the id of the user, after your login has checked it. `None` is refused with
-        401. Return `guest` for users without a login: their keys need 16 random characters.
+        401. Return `guest` for users without a login: their keys need 16 random characters. In
+        FastAPI, this can also be `Depends(...)`.
         key: reads the key of a request. The default is the header `Idempotency-Key`.
         service: the name of the service, the same in all of its processes (`TENURE_SERVICE`). The
         default is the host name of the request, or the name of this program if that is an address.
         ttl: how soon others notice that a process has died during a request.
-        retention: how many seconds a response is stored.
-        on_death: what the next request gets then. `ask`: it is refused, until someone has checked
-        whether the work was done, and decided. `retry`: it runs.
+        wait: how many seconds a retry waits for the first request. After that, it gets 409.
+        retention: how many seconds a response is stored, or `math.inf`.
+        key_retention: how many seconds the key is remembered, even after its response is gone.
+        max_body: the largest request body in bytes. Larger ones get 413.
+        on_death: what a retry gets if the outcome is unknown. `ask`: it is refused, until someone
+        has checked whether the work was done, and decided. `retry`: it runs.
         """
-        return Rule(self._core, key, caller, service, ttl, retention, on_death)
+        return Rule(
+            self, caller, key, service, ttl, wait, retention, key_retention, max_body, on_death
+        )
 
 
 class Client(ClientBase[Lock, Worker]):

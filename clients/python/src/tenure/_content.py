@@ -125,6 +125,16 @@ def fingerprint(
     return hashlib.sha256(_joined(parts)).digest()
 
 
+def has_forgery_token(
+    header_names: Iterable[str], content_type: str, body: bytes, fields: Optional[List[Field]]
+) -> bool:
+    """Whether a request has a CSRF token, in a header or in its form."""
+    if any(re.search("csrf|xsrf|requestverificationtoken", name, re.I) for name in header_names):
+        return True
+    fields = fields or _fields(content_type.partition(";")[0].strip().lower(), content_type, body)
+    return any(name in FORGERY_TOKENS for name, _, _ in fields or ())
+
+
 def _joined(parts: Iterable[Any]) -> bytes:
     """Joins the parts, each after its length."""
     all = [part.encode() if isinstance(part, str) else part for part in parts]

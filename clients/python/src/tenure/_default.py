@@ -23,10 +23,22 @@ def default() -> Client:
     return Client()
 
 
-def _of_default(method: Callable[Concatenate[Client, P], T]) -> Callable[P, T]:
+class _CurrentDefault(Client):
+    """For decorators. They outlive the default client, which tests replace."""
+
+    def __init__(self) -> None:
+        pass
+
+    def __getattr__(self, name: str) -> object:
+        return getattr(default(), name)
+
+
+def _of_default(
+    method: Callable[Concatenate[Client, P], T], client: Callable[[], Client] = lambda: default()
+) -> Callable[P, T]:
     @functools.wraps(method)
     def function(*args: P.args, **kwargs: P.kwargs) -> T:
-        return method(default(), *args, **kwargs)
+        return method(client(), *args, **kwargs)
 
     signature = inspect.signature(method)
     _, *parameters = signature.parameters.values()
@@ -41,7 +53,7 @@ create_pool = _of_default(Client.create_pool)
 enqueue = _of_default(Client.enqueue)
 get = _of_default(Client.get)
 get_leader = _of_default(Client.get_leader)
-idempotent = _of_default(Client.idempotent)
+idempotent = _of_default(Client.idempotent, _CurrentDefault)
 leader = _of_default(Client.leader)
 lock = _of_default(Client.lock)
 once = _of_default(Client.once)

@@ -4,294 +4,417 @@ Each key of a caller at a route has an idempotency record. The first request wit
 its response is stored. Later requests with the key get the same bytes. Requests without a key are
 refused, so they never share a response.
 
-If the process dies while a request runs, it is unknown whether its work was done. The next request
-is refused with 409, unless `on_death` is `retry`.
+This module has the decorator, which decides whether the handler runs. It does not store the
+response, because the application may commit much later: `_exchange.py` explains who does.
 
-If a handler raises after some of its work is done, only the handler itself can undo that.
+If the process dies while a request runs, or if the request fails with 5xx, it is unknown whether
+its work was done. The next request is refused with 409, unless `on_death` is `retry`.
 """
 
 from __future__ import annotations
 
+import asyncio
 import base64
 import contextlib
 import functools
-import hashlib
 import inspect
-import json
-import logging
-import math
 import os
+import secrets
 import sys
 import typing
 import uuid
-from http import HTTPStatus
+from dataclasses import dataclass
 from typing import Any, Callable, Dict, Optional, Tuple, TypeVar, Union, cast
 
 from ._content import (
     ALGORITHM,
     GUESTS,
     check_guest_key,
+    fingerprint,
+    has_forgery_token,
     is_placeholder,
     key_in,
     scope,
     service_of_host,
 )
-from ._core import Core, Json, milliseconds, payload, read_payload
-from ._errors import (
-    Error,
-    Fenced,
-    InFlight,
-    Invalid,
-    Mismatch,
-    NeedsReconcile,
-    NotRetained,
-    Refused,
-)
-from ._once import RESULT_BYTES_MAX, Attempt, begin, end
-from ._steps import Do, Steps
-from ._web import Reply, Web, WebRequest, web_of
+from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
+from ._errors import Error, InFlight, Invalid, Unavailable
+from ._exchange import EXCHANGE, OUTCOME, Exchange, current
+from ._lease import now
+from ._middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
+from ._once import Attempt, begin, end
+from ._responses import Response, problem, refusal, replay
+from ._steps import Do, HasCore, Pause, Steps
+from ._web import Adapter, Django, Starlette, adapter_for, install
 
-log = logging.getLogger("tenure")
-
-T = TypeVar("T")
 F = TypeVar("F", bound=Callable[..., Any])
-Caller = Union[str, int, uuid.UUID, None]
 
 TTL = 60.0
+WAIT = 10.0
 RETENTION = 24 * 3600.0
-# These methods change nothing, and need no key.
-SAFE = ("GET", "HEAD", "OPTIONS", "TRACE")
+KEY_RETENTION = 7 * RETENTION
+# The longest retention that the service accepts: a hundred years.
+FOREVER_MS = 3_155_760_000_000
 # These need a key. All other methods can be repeated as they are.
 UNSAFE = ("POST", "PATCH")
-# Nothing was done, or the request may succeed later: the key is free for any other request.
-RELEASED = (307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429)
-# A handler can set the outcome itself with this header: `final` or `retryable`. The client does not
-# receive it.
-OUTCOME = "idempotency-outcome"
-# The parameter in which FastAPI passes the request.
-PARAMETER = "tenure_request"
+# The parameters in which FastAPI passes the request, and the result of the caller's dependency.
+REQUEST, CALLER = "tenure_request", "tenure_caller"
+KEY_MISSING = "this request needs an idempotency key: a new random one, and the same for each retry"
 
 
+@dataclass
 class Rule:
     """The decorator that `idempotent` returns."""
 
-    def __init__(
-        self,
-        core: Core,
-        key: Optional[Callable[[Any], Optional[str]]],
-        caller: Callable[[Any], Caller],
-        service: Optional[str],
-        ttl: float,
-        retention: float,
-        on_death: str,
-    ) -> None:
-        if on_death not in ("ask", "retry"):
-            raise Invalid(f"on_death is `{on_death}`: use ask or retry")
-        self.core, self.key, self.caller = core, key or _header, caller
-        self.service = service or os.environ.get("TENURE_SERVICE", "")
+    client: HasCore
+    caller: Any
+    key: Optional[Callable[[Any], object]]
+    service: Optional[str]
+    ttl: float
+    wait: float
+    retention: float
+    key_retention: float
+    max_body: int
+    on_death: str
+
+    def __post_init__(self) -> None:
+        if self.on_death not in ("ask", "retry"):
+            raise Invalid(f"on_death is `{self.on_death}`: use ask or retry")
+        if not self.max_body > 0:
+            raise Invalid(f"max_body is {self.max_body} bytes: it must be greater than 0")
+        self.service = self.service or os.environ.get("TENURE_SERVICE")
+        key_retention = max(self.key_retention, self.retention)
         self.options = {
-            "attempt_ttl_ms": milliseconds(ttl, "ttl"),
-            "retention_ms": milliseconds(retention, "retention"),
-            "on_death": on_death.upper(),
+            "attempt_ttl_ms": milliseconds(self.ttl, "ttl"),
+            "retention_ms": round(min(self.retention * 1000, FOREVER_MS)),
+            "key_retention_ms": round(min(key_retention * 1000, FOREVER_MS)),
+            "on_death": self.on_death.upper(),
         }
+        if self.retention < 0:
+            raise Invalid(f"retention is {self.retention} s: it cannot be negative")
+        BodyCopy.limit = max(BodyCopy.limit, self.max_body)
+        BodyCopy.has_custom_keys |= self.key is not None
+        install()
 
     def __call__(self, handler: F) -> F:
-        is_async = inspect.iscoroutinefunction(handler)
-        program = handler.__module__.partition(".")[0]
-        if program == "__main__":
-            program = os.path.basename(sys.argv[0])
-
-        def steps(args: Tuple[Any, ...], options: Dict[str, Any]) -> Steps[Any]:
-            given = options.pop(PARAMETER, None)
-            web = web_of([given, *args, *options.values()], is_async)
-            return _serve(self, web, functools.partial(handler, *args, **options), program)
-
         def serve(*args: Any, **options: Any) -> Any:
-            return self.core.run(steps(args, options))
+            call = Call(self, handler, args, options)
+            if call.is_in_async_view():
+                return call.core.run_async(call.serve(is_async=True))
+            return call.core.run(call.serve(is_async=False))
 
         async def serve_async(*args: Any, **options: Any) -> Any:
-            return await self.core.run_async(steps(args, options))
+            call = Call(self, handler, args, options)
+            return await call.core.run_async(call.serve(is_async=True))
 
-        served: Any = functools.update_wrapper(serve_async if is_async else serve, handler)
-        served.__signature__ = _with_request(handler)
+        served: Any = functools.update_wrapper(
+            serve_async if _is_async(handler) else serve, handler
+        )
+        served.__signature__ = self._signature(handler)
         return cast(F, served)
 
-
-def _with_request(handler: Callable[..., Any]) -> inspect.Signature:
-    """A signature that makes FastAPI pass the request. Flask and Django ignore it."""
-    signature = inspect.signature(handler)
-    starlette = sys.modules.get("starlette.requests")
-    if starlette is None:
-        return signature
-    try:
-        hints = typing.get_type_hints(handler, include_extras=True)
-    except (NameError, TypeError):
-        hints = {}
-    parameters = [
-        one.replace(annotation=hints.get(name, one.annotation))
-        for name, one in signature.parameters.items()
-        if one.kind is not one.VAR_KEYWORD
-    ]
-    # Not `Request`: FastAPI passes that to one parameter only, and the handler may need it.
-    ours = inspect.Parameter(
-        PARAMETER, inspect.Parameter.KEYWORD_ONLY, annotation=starlette.HTTPConnection
-    )
-    return signature.replace(parameters=[*parameters, ours])
-
-
-def _header(request: Any) -> Optional[str]:
-    return cast("Optional[str]", request.headers.get("Idempotency-Key"))
-
-
-def _serve(rule: Rule, web: Web, work: Callable[[], Any], program: str) -> Steps[Any]:
-    """Runs the handler, or answers in its place. `program` names the service if the user has not
-    named it and the host is an address."""
-    if web.native.method in SAFE:
-        return (yield Do(work))
-    request = cast(WebRequest, (yield Do(web.read_request)))
-    given = _read(rule.key, web)
-    if given is None:
-        if web.native.method not in UNSAFE:
-            return (yield Do(work))
-        why = "this request needs an idempotency key: a new random one, and the same for each retry"
-        return web.answer(_problem(400, "key-missing", "new-key", why))
-    try:
-        key = key_in(str(given))
-    except ValueError as error:
-        return web.answer(_problem(400, "key-malformed", "new-key", str(error)))
-    caller = _read(rule.caller, web)
-    if isinstance(caller, bool) or not isinstance(caller, (str, int, uuid.UUID, type(None))):
-        # The text of an object can differ at the next try, which would then run again. And all
-        # users who are logged in would share `True`, and therefore their keys.
-        kind = type(caller).__name__
-        raise Invalid(f"the caller is a {kind}: return something that never changes, like user.id")
-    if caller is None or is_placeholder(str(caller)):
-        why = "a request with a key needs a known caller"
-        return web.answer(_problem(401, "caller-missing", "same-key", why))
-    if str(caller).lower() in GUESTS:
+    def _signature(self, handler: Callable[..., Any]) -> inspect.Signature:
+        """The handler's signature, with the parameters that make FastAPI pass what we need."""
+        signature = inspect.signature(handler)
         try:
-            check_guest_key(key)
+            # The frameworks may look for the names in annotations in the wrong module.
+            hints = typing.get_type_hints(handler, include_extras=True)
+        except (NameError, TypeError):
+            hints = {}
+        parameters = [
+            one.replace(annotation=hints.get(name, one.annotation))
+            for name, one in signature.parameters.items()
+        ]
+        signature = signature.replace(parameters=parameters)
+        fastapi = sys.modules.get("fastapi")
+        if fastapi is None or _is_of_ninja(signature):
+            return signature
+        added = {REQUEST: fastapi.Depends(_request_dependency(has_header=self.key is None))}
+        if isinstance(self.caller, fastapi.params.Depends):
+            added[CALLER] = self.caller
+        parameters = [one for one in parameters if one.kind is not one.VAR_KEYWORD]
+        parameters = [one for one in parameters if one.name not in added]
+        for name, default in added.items():
+            parameters.append(
+                inspect.Parameter(name, inspect.Parameter.KEYWORD_ONLY, default=default)
+            )
+        return signature.replace(parameters=parameters)
+
+
+def _is_async(function: object) -> bool:
+    # Before Python 3.12, Django marks the views of async classes with this attribute.
+    return inspect.iscoroutinefunction(function) or hasattr(function, "_is_coroutine")
+
+
+def _is_of_ninja(signature: inspect.Signature) -> bool:
+    """Django Ninja also reads signatures, and would take our parameters for those of the query."""
+    request = signature.parameters.get("request")
+    if request is None or "ninja" not in sys.modules:
+        return False
+    return request.annotation is request.empty or "HttpRequest" in str(request.annotation)
+
+
+@functools.cache
+def _request_dependency(has_header: bool) -> Callable[..., Any]:
+    """A dependency of FastAPI that returns the request, and puts the header into OpenAPI."""
+    import fastapi
+
+    # Not required, or FastAPI would answer a request without it with its own error.
+    header = fastapi.Header(
+        None,
+        alias="Idempotency-Key",
+        description="A new random value for each action, such as a UUID, and the same for each "
+        "retry. POST and PATCH require it.",
+    )
+
+    async def with_header(request: Any, key: Any = header) -> Any:
+        return request
+
+    async def without_header(request: Any) -> Any:
+        return request
+
+    dependency = with_header if has_header else without_header
+    dependency.__annotations__ = {"request": fastapi.Request, "key": str}
+    return cast("Callable[..., Any]", dependency)
+
+
+class Call:
+    """One call of a decorated handler."""
+
+    def __init__(
+        self, rule: Rule, handler: Any, args: Tuple[Any, ...], options: Dict[str, Any]
+    ) -> None:
+        self.rule, self.handler = rule, handler
+        self.core: Core = rule.client._core
+        self.adapter = adapter_for([options.pop(REQUEST, None), *args, *options.values()])
+        self.caller = options.pop(CALLER, rule.caller)
+        self.has_caller = self.caller is not rule.caller
+        self.work = functools.partial(handler, *args, **options)
+        self.is_async = False
+        # A test may call a function of FastAPI with only its own arguments.
+        values = (*args, *options.values())
+        has_request = any(hasattr(one, "method") and hasattr(one, "headers") for one in values)
+        if self.adapter is None and (has_request or "fastapi" not in sys.modules):
+            raise TypeError(
+                "@idempotent needs a handler of Flask, Django or FastAPI: put it below the route"
+            )
+
+    def is_in_async_view(self) -> bool:
+        """In an async class of Django, `dispatch` is a plain function that returns a coroutine."""
+        if not isinstance(self.adapter, Django) or asyncio._get_running_loop() is None:
+            return False
+        return _is_async(getattr(self.adapter.request.resolver_match, "func", None))
+
+    def serve(self, is_async: bool) -> Steps[Any]:
+        """Runs the handler, or responds in its place."""
+        adapter, self.is_async = self.adapter, is_async
+        exchange = adapter.context.get(EXCHANGE) if adapter else current.get()
+        if exchange is not None and exchange.attempt is not None:
+            # The request already has its attempt, for example because one handler calls another.
+            return (yield from self._run(exchange))
+        if adapter is None and exchange is not None and not exchange.effect_key:
+            raise TypeError("@idempotent did not get the request: put it directly below the route")
+        if adapter is None or adapter.request.method in SAFE:
+            return (yield from self._run(Exchange()))
+        if exchange is None:
+            exchange = adapter.unwrapped_exchange()
+            if exchange is None:
+                return (yield from self._serve_test(adapter))
+            adapter.context[EXCHANGE] = exchange
+        is_on_loop = isinstance(adapter, Starlette) and asyncio._get_running_loop() is not None
+        if is_on_loop and isinstance(exchange, AsgiExchange) and _is_generator(self.handler):
+            return self._stream(adapter, exchange)
+        response = yield from self._admit(adapter, exchange)
+        if response is not None:
+            return adapter.respond(response)
+        adapter.before_handler()
+        result = yield from self._run(exchange)
+        if exchange.attempt is not None:
+            adapter.watch_commits(exchange)
+        return result
+
+    def _run(self, exchange: Exchange) -> Steps[Any]:
+        exchange.effect_key = exchange.effect_key or secrets.token_hex(32)
+        with exchange.as_current():
+            return (yield Do(self.work))
+
+    def _serve_test(self, adapter: Adapter) -> Steps[Any]:
+        """No framework will finish this request, so it ends when the handler returns. A result that
+        only the framework could turn into bytes is not stored."""
+        exchange = Exchange()
+        response = yield from self._admit(adapter, exchange)
+        if response is not None:
+            return adapter.respond(response)
+        not_stored = Response(200, [(OUTCOME, "retryable")])
+        response = Response(500, [])
+        try:
+            result = yield from self._run(exchange)
+            response = adapter.read_result(result) or not_stored
+            return result
+        except Exception as error:
+            response = not_stored if adapter.status_of(error) < 500 else response
+            raise
+        finally:
+            exchange.start(response.status, response.headers)
+            exchange.write(response.body)
+            yield Do(lambda: (exchange.finish_async if self.is_async else exchange.finish)(True))
+
+    def _stream(self, adapter: Adapter, exchange: AsgiExchange) -> Any:
+        """FastAPI calls a generator function on the event loop, and starts the response before it
+        asks for the first item. So the exchange holds the response until it is admitted."""
+        self.is_async = exchange.is_claimed = True
+        admitting = self.core.run_async(self._admit(adapter, exchange))
+        admission = exchange.admission = asyncio.run_coroutine_threadsafe(admitting, exchange.loop)
+
+        def items() -> Any:
+            if admission.result() is None:
+                exchange.effect_key = exchange.effect_key or secrets.token_hex(32)
+                yield from self.work()
+
+        async def async_items() -> Any:
+            if await asyncio.wrap_future(admission) is None:
+                exchange.effect_key = exchange.effect_key or secrets.token_hex(32)
+                async for item in self.work():
+                    yield item
+
+        return async_items() if inspect.isasyncgenfunction(self.handler) else items()
+
+    def _admit(self, adapter: Adapter, exchange: Exchange) -> Steps[Optional[Response]]:
+        """Returns the response to a request that must not run. Otherwise the exchange has an
+        attempt afterwards, unless the request has no key and needs none."""
+        rule, request = self.rule, adapter.request
+        if rule.key is None:
+            given = next(
+                (request.headers[one] for one in KEY_HEADERS if one in request.headers), None
+            )
+        else:
+            given = yield from self._read(adapter, exchange, rule.key)
+        if given is None:
+            if request.method not in UNSAFE:
+                return None
+            return problem(400, "key-missing", "new-key", KEY_MISSING)
+        caller = yield from self._read_caller(adapter, exchange)
+        try:
+            key = key_in(str(given))
+            if caller is not None and caller.lower() in GUESTS:
+                check_guest_key(key)
         except ValueError as error:
-            return web.answer(_problem(400, "key-malformed", "new-key", str(error)))
-    service = rule.service or service_of_host(request.host) or program
-    digest = base64.b64encode(request.digest()).decode()
-    body = {
-        "scope": scope(service, str(caller), request.method, request.raw_path),
-        "key": key,
-        "fingerprint": {"algorithm": ALGORITHM, "digest": digest},
-        "note": f"{request.method} {request.path}"[:200],
-        **rule.options,
-    }
-    try:
-        begun = yield from begin(rule.core, body)
-    except Refused as error:
-        return web.answer(_refusal(error))
-    except Error as error:
-        return web.answer(_unavailable(error, 1))
-    if not isinstance(begun, Attempt):
-        return web.answer(_replay(begun))
-    try:
-        result = yield Do(work)
-        reply, response = cast("Tuple[Reply, Any]", (yield Do(lambda: web.read_response(result))))
-    except BaseException as error:
-        status = web.status_of(error) if isinstance(error, Exception) else None
-        # A handler that refuses the request has done nothing. Otherwise the outcome is unknown.
-        is_refusal = isinstance(status, int) and 400 <= status < 500 and status != 408
-        with contextlib.suppress(Error):
-            yield from end(begun, "fail", {"nothing_ran" if is_refusal else "unknown": True})
-        raise
-    if OUTCOME in response.headers:
-        del response.headers[OUTCOME]
-    try:
-        yield from end(begun, *_outcome(reply))
-    except Fenced:
-        why = "another attempt took over while this one was running: retry to get its response"
-        return web.answer(_problem(409, "superseded", "same-key", why, 1))
-    except Refused as error:
-        log.warning("the response for key `%s` is not stored: %s", key, error)
-    except Error:
-        pass  # The response does not wait for the service: the background continues.
-    return response
-
-
-def _read(read: Callable[[Any], T], web: Web) -> Optional[T]:
-    """Calls a function of the user. `request.headers["X-User"]` raises without the header."""
-    try:
-        return read(web.native)
-    except KeyError:
+            return problem(400, "key-malformed", "new-key", str(error))
+        if caller is None:
+            why = "a request with a key needs a known caller"
+            return problem(401, "caller-missing", "same-key", why)
+        exchange.is_claimed = True
+        digest = yield from self._fingerprint(adapter, exchange)
+        if isinstance(digest, Response):
+            return digest
+        path = adapter.target()[0]
+        service = (
+            rule.service or service_of_host(request.headers.get("host", "")) or self._program()
+        )
+        body = {
+            "scope": scope(service, caller, request.method, _raw(path)),
+            "key": key,
+            "fingerprint": {"algorithm": ALGORITHM, "digest": base64.b64encode(digest).decode()},
+            "note": _raw(f"{request.method} {path}")[:200].decode(errors="ignore"),
+            **rule.options,
+        }
+        try:
+            begun = yield from self._begin(body)
+        except Error as error:
+            return refusal(error)
+        if not isinstance(begun, Attempt):
+            origin, encodings = (
+                request.headers.get(one, "") for one in ("origin", "accept-encoding")
+            )
+            response, exchange.replay = replay(begun, origin, encodings)
+            return response
+        if not exchange.adopt(self.core, key, begun):
+            with contextlib.suppress(Error):
+                yield from end(begun, "fail", {"nothing_ran": True})
+            return refusal(Unavailable("the request was cancelled before its handler began"))
         return None
 
+    def _begin(self, body: Json) -> Steps[Union[Attempt, Json]]:
+        until, pause = now() + self.rule.wait, PAUSE_MIN
+        while True:
+            try:
+                return (yield from begin(self.core, body))
+            except InFlight:
+                if now() >= until:
+                    raise
+            yield Pause(min(pause, max(until - now(), 0)))
+            pause = min(pause * 2, PAUSE_MAX)
 
-def _outcome(reply: Reply) -> Tuple[str, Json]:
-    """How the attempt ends, depending on the response."""
-    chosen = next((value for name, value in reply.headers if name.lower() == OUTCOME), "")
-    if chosen == "retryable":
-        return "fail", {"retryable": True}
-    if chosen != "final" and reply.status in RELEASED:
-        return "fail", {"nothing_ran": True}
-    if chosen != "final" and (reply.status == 408 or reply.status >= 500):
-        return "fail", {"unknown": True}
-    headers = [{"name": name, "value": value} for name, value in reply.stored_headers()]
-    # After a refusal, a corrected request may use the key.
-    result: Json = {"status": reply.status, "replaceable": 400 <= reply.status < 500}
-    if reply.is_whole and len(reply.body) <= RESULT_BYTES_MAX:
-        result.update(headers=headers, **payload("body", reply.body))
-    else:
-        digest = base64.b64encode(hashlib.sha256(reply.body).digest()).decode()
-        result["not_retained"] = {"size": len(reply.body), "sha256": digest}
-    return "complete", {"result": result}
+    def _read_caller(self, adapter: Adapter, exchange: Exchange) -> Steps[Optional[str]]:
+        caller = self.caller
+        if not self.has_caller:
+            if not callable(caller):
+                raise Invalid("caller must be a function of the request, or `Depends` in FastAPI")
+            caller = yield from self._read(adapter, exchange, caller)
+        if isinstance(caller, bool) or not isinstance(caller, (str, int, uuid.UUID, type(None))):
+            # The text of an object can differ at the next try, which would then run again. And all
+            # users who are logged in would share `True`, and therefore their keys.
+            kind = type(caller).__name__
+            raise Invalid(
+                f"the caller is a {kind}: return something that never changes, like user.id"
+            )
+        return None if caller is None or is_placeholder(str(caller)) else str(caller)
 
-
-def _replay(replay: Json) -> Reply:
-    result = replay["result"]
-    headers = [(one["name"], one["value"]) for one in result["headers"]]
-    headers.append(("idempotent-replayed", "true"))
-    headers.append(("age", str(int(replay["finished_ms"]) // 1000)))
-    headers.append(("idempotency-first-seen", str(int(replay["first_seen_ms"]) // 1000)))
-    return Reply(result["status"], headers, read_payload(result, "body"))
-
-
-def _refusal(error: Refused) -> Reply:
-    if isinstance(error, InFlight):
-        why = "a request with this key is still running: retry later"
-        return _problem(409, "in-flight", "same-key", why, error.retry_after)
-    if isinstance(error, Mismatch):
+    def _fingerprint(self, adapter: Adapter, exchange: Exchange) -> Steps[Union[bytes, Response]]:
+        request, limit = adapter.request, self.rule.max_body
         why = (
-            "the key was first used for another request. Use a new key for a new request. If this "
-            "is a retry, something in it has changed: with a new key, the work may be done twice"
+            f"a request with a key can have at most {limit} bytes here: `max_body` sets this limit"
         )
-        return _problem(422, "mismatch", "ask", why)
-    if isinstance(error, NeedsReconcile):
-        why = (
-            "an earlier request with this key may have done its work: "
-            "someone has to check this, and decide"
-        )
-        return _problem(409, "needs-reconcile", "ask", why)
-    if isinstance(error, NotRetained):
-        why = "the request has run, but its response is no longer stored: read what it has changed"
-        return _problem(409, "result-not-retained", "ask", why)
-    if error.code == "INVALID":
-        return _problem(400, "key-malformed", "new-key", str(error))
-    return _unavailable(error, max(error.retry_after, 1))
+        too_large = problem(413, "request-too-large", "new-key", why)
+        length = str(request.headers.get("content-length", ""))
+        if length.isdecimal() and int(length) > limit:
+            return too_large
+        try:
+            content = yield from self._await(exchange, lambda: exchange.read_body(limit))
+            if content is None:
+                content = yield from self._await(exchange, lambda: adapter.read_body(limit))
+        except Incomplete:
+            why = "the request is incomplete: nothing was done"
+            return problem(400, "request-unreadable", "same-key", why)
+        body, fields = (content, None) if isinstance(content, bytes) else (b"", content)
+        if len(body) > limit:
+            return too_large
+        kind, (path, query) = request.headers.get("content-type", ""), adapter.target()
+        exchange.has_forgery_token = has_forgery_token(request.headers.keys(), kind, body, fields)
+        return fingerprint(request.method, _raw(path), query, kind, body, fields)
+
+    def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Steps[Any]:
+        """Calls a function of the user. `request.headers["X-User"]` raises without the header."""
+        function = adapter.off_loop(function) if self.is_async else function
+        try:
+            return (yield from self._await(exchange, lambda: function(adapter.request)))
+        except KeyError:
+            return None
+
+    def _await(self, exchange: Exchange, call: Callable[[], Any]) -> Steps[Any]:
+        """Calls a function that may return an awaitable, even if the handler runs in a thread."""
+        result = yield Do(call)
+        if not inspect.isawaitable(result):
+            return result
+        if self.is_async:
+            return (yield Do(lambda: result))
+
+        async def wait() -> Any:
+            return await result
+
+        if isinstance(exchange, AsgiExchange):
+            return asyncio.run_coroutine_threadsafe(wait(), exchange.loop).result()
+        return asyncio.run(wait())
+
+    def _program(self) -> str:
+        """Names the service if the user has not named it and the host is an address."""
+        package: str = self.handler.__module__.partition(".")[0]
+        return os.path.basename(sys.argv[0]) if package == "__main__" else package
 
 
-def _unavailable(error: Error, after: float) -> Reply:
-    # The client must not see the addresses and names of this network.
-    log.warning("a request is refused because its key cannot be checked: %s", error)
-    # An earlier try may have done its work.
-    why = "the service that stores the keys is unavailable, so this try did nothing"
-    return _problem(503, "unavailable", "same-key", why, after)
+def _is_generator(function: object) -> bool:
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
-def _problem(status: int, kind: str, retry: str, why: str, after: Optional[float] = None) -> Reply:
-    """A response in place of the handler's (RFC 9457). `retry` says what the client should do."""
-    problem = {
-        "type": f"urn:tenure:idempotency:{kind}",
-        "title": HTTPStatus(status).phrase,
-        "status": status,
-        "detail": why,
-    }
-    headers = [("content-type", "application/problem+json"), ("idempotency-retry", retry)]
-    if after is not None:
-        headers.append(("retry-after", str(max(1, math.ceil(after)))))
-    return Reply(status, headers, json.dumps(problem).encode())
+def _raw(text: str) -> bytes:
+    return text.encode(errors="surrogateescape")

@@ -1,215 +1,281 @@
-"""Adapters that read requests and make responses for Flask, Django and Starlette (FastAPI).
+"""Adapters for Flask, Django and Starlette (FastAPI).
 
-The body of a response, even of a stream or a file, is read before any of it is sent. So it is
-stored even if the client disconnects. A body that is too large to be stored is read only up to the
-limit.
+A middleware that users must add would be forgotten, and these frameworks have no hook that runs
+after all commits. So `install` wraps their entry points in `_middleware.py`, as tracing libraries
+do. Two kinds of requests do not pass there:
 
-Each framework is imported only when it has delivered a request.
+- Django imports the views during its first request, when it is too late to wrap anything for that
+  request. Its test clients have their own entry points. `DjangoExchange` handles both.
+- A unit test may call a handler directly. The test is then the client, and what the handler returns
+  is stored at once.
+
+In all other cases the decorator raises, because it could only guess the outcome.
 """
 
 from __future__ import annotations
 
-import itertools
-import os
+import contextlib
+import functools
+import inspect
+import io
 import sys
-from dataclasses import dataclass, field
-from typing import Any, AsyncIterator, Iterable, Iterator, List, Optional, Protocol, Tuple
+import threading
+import weakref
+from typing import (
+    Any,
+    AsyncIterator,
+    Callable,
+    ClassVar,
+    Dict,
+    Iterable,
+    List,
+    MutableMapping,
+    Optional,
+    Tuple,
+    Union,
+)
 
-from ._content import Field, fingerprint
-from ._once import RESULT_BYTES_MAX
+from ._content import Field
+from ._errors import Invalid
+from ._exchange import OUTCOME, Exchange
+from ._middleware import AsgiExchange, WsgiInput, WsgiMiddleware, serve_asgi
+from ._responses import Response
 
-# Headers about the login, the time, the connection and the trace of one response.
-NOT_STORED = {
-    *("set-cookie", "date", "content-length", "connection", "keep-alive", "proxy-authenticate"),
-    *("proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"),
-    *("traceparent", "tracestate", "x-request-id", "x-correlation-id", "idempotency-outcome"),
-}
+BODY_IS_GONE = (
+    "the request body was consumed before @idempotent could compare it with that of a retry. Read "
+    "it with {}, which keeps the bytes"
+)
+NOT_OBSERVED = (
+    "@idempotent cannot see whether this request commits, because it did not enter through {}. "
+    "Wrap the application that the server calls: `tenure.{}(app)`"
+)
 
-
-@dataclass(frozen=True)
-class WebRequest:
-    """The parts of a request that must be the same in a retry, and its host."""
-
-    method: str
-    path: str
-    query: str
-    content_type: str
-    body: bytes
-    fields: Optional[List[Field]]
-    """The fields of a form, if the framework or a middleware has already read the body."""
-    host: str
-
-    @property
-    def raw_path(self) -> bytes:
-        return self.path.encode(errors="surrogateescape")
-
-    def digest(self) -> bytes:
-        return fingerprint(
-            self.method, self.raw_path, self.query, self.content_type, self.body, self.fields
-        )
+_installed: List[str] = []
+_installing = threading.RLock()
 
 
-def _field(name: str, value: str) -> Field:
-    return name.encode(), b"", value.encode()
+def install() -> None:
+    """Wraps the entry points of the frameworks that the program has imported."""
+    for name, wrap in (("flask", _flask), ("django.http", _django), ("starlette", _starlette)):
+        with _installing:
+            if name in sys.modules and name not in _installed:
+                wrap()
+                _installed.append(name)
 
 
-def _file(name: str, file: Optional[str], content: bytes) -> Field:
-    return name.encode(), (file or "").encode(), content
+def _flask() -> None:
+    import flask
+
+    _wrap_wsgi(flask.Flask)
 
 
-def _peek(file: Any) -> bytes:
-    """Reads a file, and leaves it for the handler to read."""
-    content: bytes = file.read()
-    file.seek(0)
-    return content
+def _starlette() -> None:
+    from starlette.applications import Starlette
+
+    _wrap_asgi(Starlette)
 
 
-@dataclass
-class Reply:
-    """A response, independent of the framework."""
+def _django() -> None:
+    from django.core import signals
+    from django.core.handlers.asgi import ASGIHandler
+    from django.core.handlers.wsgi import WSGIHandler
+    from django.http.response import HttpResponseBase
 
-    status: int
-    headers: List[Tuple[str, str]] = field(default_factory=list)
-    body: bytes = b""
-    is_whole: bool = True
-    """False if only the beginning of the body was read."""
+    _wrap_wsgi(WSGIHandler)
+    _wrap_asgi(ASGIHandler)
+    original = HttpResponseBase.__init__
 
-    def stored_headers(self) -> List[Tuple[str, str]]:
-        return [(name, value) for name, value in self.headers if name.lower() not in NOT_STORED]
+    @functools.wraps(original)
+    def init(response: Any, *args: Any, **options: Any) -> None:
+        original(response, *args, **options)
+        response._resource_closers = ResourceClosers(response)
 
-
-class Web(Protocol):
-    """One request of a framework. With Starlette, the `read` methods are coroutine functions."""
-
-    native: Any
-    """The request of the framework, for the functions of the user."""
-
-    def read_request(self) -> Any:
-        """Returns a `WebRequest`."""
-
-    def read_response(self, result: Any) -> Any:
-        """Returns what the handler has returned as a `Reply`, and the response to send."""
-
-    def answer(self, reply: Reply) -> Any: ...
-
-    def status_of(self, error: Exception) -> Optional[int]:
-        """The status of the response that the framework sends for one of its own exceptions. Other
-        exceptions may also have a status, such as those of a payment provider, but it means nothing
-        here."""
+    HttpResponseBase.__init__ = init
+    signals.got_request_exception.connect(DjangoExchange.on_exception)
+    signals.request_finished.connect(DjangoExchange.on_asgi_finished, sender=ASGIHandler)
 
 
-def web_of(arguments: Iterable[Any], is_async: bool) -> Web:
+def _wrap_wsgi(kind: Any) -> None:
+    original = kind.__call__
+
+    @functools.wraps(original)
+    def call(app: Any, environ: Any, start_response: Any) -> Any:
+        return WsgiMiddleware(functools.partial(original, app))(environ, start_response)
+
+    kind.__call__ = call
+
+
+def _wrap_asgi(kind: Any) -> None:
+    original = kind.__call__
+
+    @functools.wraps(original)
+    async def call(app: Any, scope: Any, receive: Any, send: Any) -> None:
+        await serve_asgi(functools.partial(original, app), app, scope, receive, send)
+
+    kind.__call__ = call
+
+
+def adapter_for(arguments: Iterable[Any]) -> Optional[Adapter]:
     """Finds the request of a handler. It is one of the arguments, except in Flask."""
-    arguments = list(arguments)
     starlette, django = sys.modules.get("starlette.requests"), sys.modules.get("django.http")
     for argument in arguments:
         if starlette and isinstance(argument, starlette.Request):
-            kind = sys.modules["starlette.responses"].Response
-            given = next((one for one in arguments if isinstance(one, kind)), None)
-            web = Starlette(argument, given)
-            return web if is_async else InThread(web)
+            return Starlette(argument)
         # The REST framework wraps the request of Django.
         if django and isinstance(getattr(argument, "_request", argument), django.HttpRequest):
             return Django(argument)
     flask = sys.modules.get("flask")
     if flask and flask.has_request_context():
         return Flask(flask.request._get_current_object())
-    raise TypeError(
-        "@idempotent needs a handler of Flask, Django or FastAPI: put it below the route"
-    )
+    return None
 
 
-class Flask:
+class Adapter:
+    """One request of a framework."""
+
+    request: Any
+    """For the functions of the user."""
+    context: Dict[str, Any]
+    """The WSGI environment or the ASGI scope."""
+
+    def target(self) -> Tuple[str, str]:
+        """The decoded path and the query."""
+        raise NotImplementedError
+
+    def unwrapped_exchange(self) -> Optional[Exchange]:
+        """For a request that has no exchange: a new one, or `None` if a test calls the handler."""
+        raise NotImplementedError
+
+    def read_body(self, limit: int) -> Any:
+        """For a request whose body was not copied: its bytes, or the fields of its form. The result
+        may be awaitable."""
+        raise NotImplementedError
+
+    def respond(self, response: Response) -> Any:
+        raise NotImplementedError
+
+    def read_result(self, result: Any) -> Optional[Response]:
+        """For a test that calls the handler: its result, if that is a complete response."""
+        raise NotImplementedError
+
+    def status_of(self, error: BaseException) -> int:
+        """For a test that calls the handler: the status that the framework would send."""
+        raise NotImplementedError
+
+    def off_loop(self, function: Callable[[Any], Any]) -> Callable[[Any], Any]:
+        """Prepares a function of the user for a call from an async handler."""
+        return function
+
+    def before_handler(self) -> None:
+        pass
+
+    def watch_commits(self, exchange: Exchange) -> None:
+        """Called after the handler has returned. Some rollbacks do not change the response."""
+
+
+class Flask(Adapter):
     def __init__(self, request: Any) -> None:
-        self.native = request
+        self.request, self.context = request, request.environ
 
-    def read_request(self) -> WebRequest:
-        r = self.native
-        query = r.query_string.decode(errors="replace")
-        body, fields = r.get_data(), None
-        if not body and (r.form or r.files):
-            fields = [_field(*one) for one in r.form.items(multi=True)]
-            files = r.files.items(multi=True)
-            fields += [_file(name, one.filename, _peek(one)) for name, one in files]
-        # `r.path` lacks the part under which the application is mounted.
-        path = r.environ.get("SCRIPT_NAME", "") + r.path
-        host = r.headers.get("Host", "")
-        return WebRequest(r.method, path, query, r.content_type or "", body, fields, host)
+    def target(self) -> Tuple[str, str]:
+        # `path` lacks the part under which the application is mounted.
+        path = self.context.get("SCRIPT_NAME", "") + self.request.path
+        return path, self.request.query_string.decode(errors="replace")
 
-    def read_response(self, result: Any) -> Tuple[Reply, Any]:
+    def unwrapped_exchange(self) -> None:
         from flask import current_app
 
-        response: Any = current_app.make_response(result)
-        # Otherwise the web server sends files itself, and Python cannot read them.
-        response.direct_passthrough = False
-        body, is_whole, chunks = _head(response.response)
-        response.response = chunks
-        return Reply(response.status_code, list(response.headers.items()), body, is_whole), response
+        # `test_request_context` has no client.
+        if "REMOTE_ADDR" in self.context and not current_app.testing:
+            raise Invalid(NOT_OBSERVED.format("`Flask.__call__`", "WsgiMiddleware"))
 
-    def answer(self, reply: Reply) -> Any:
-        from flask import Response
+    def read_body(self, limit: int) -> bytes:
+        stream = self.context["wsgi.input"]
+        if isinstance(stream, io.BytesIO):
+            return stream.getvalue()
+        body: bytes = self.request.get_data()
+        if len(body) < (self.request.content_length or 0):
+            raise Invalid(BODY_IS_GONE.format("`request.get_data()`"))
+        return body
 
-        return Response(reply.body, reply.status, reply.headers)
+    def respond(self, response: Response) -> Any:
+        from flask import current_app
 
-    def status_of(self, error: Exception) -> Optional[int]:
+        return current_app.response_class(response.body, response.status, response.headers)
+
+    def read_result(self, result: Any) -> Optional[Response]:
+        from flask import current_app
+
+        response = current_app.make_response(result)
+        if response.is_streamed:
+            return None
+        return Response(response.status_code, list(response.headers), response.get_data())
+
+    def status_of(self, error: BaseException) -> int:
         from werkzeug.exceptions import HTTPException
 
-        return error.code if isinstance(error, HTTPException) else None
+        return (error.code if isinstance(error, HTTPException) else None) or 500
 
 
-class Django:
+class Django(Adapter):
     def __init__(self, request: Any) -> None:
-        self.native = request
+        self.request, self._plain = request, getattr(request, "_request", request)
+        self.context = getattr(self._plain, "scope", self._plain.META)
 
-    def read_request(self) -> WebRequest:
-        r = self.native
-        from django.http import RawPostDataException
+    def target(self) -> Tuple[str, str]:
+        return self._plain.path, self._plain.META.get("QUERY_STRING", "")
 
-        query = r.META.get("QUERY_STRING", "")
-        fields = None
-        try:
-            body = r.body
-        except RawPostDataException:
-            body = b""
-            fields = [_field(name, one) for name, values in r.POST.lists() for one in values]
-            files = [(name, one) for name, values in r.FILES.lists() for one in values]
-            fields += [_file(name, one.name, _peek(one)) for name, one in files]
-        kind, host = r.META.get("CONTENT_TYPE", ""), r.META.get("HTTP_HOST", "")
-        return WebRequest(r.method, r.path, query, kind, body, fields, host)
+    def unwrapped_exchange(self) -> Optional[Exchange]:
+        from django.urls import ResolverMatch
 
-    def read_response(self, result: Any) -> Any:
-        if hasattr(result, "render") and not result.is_rendered:
-            if hasattr(self.native, "accepted_renderer"):
-                # The REST framework sets these only later.
-                result.accepted_renderer = self.native.accepted_renderer
-                result.accepted_media_type = self.native.accepted_media_type
-                result.renderer_context = self.native.parser_context
-            result = result.render()
-        if getattr(result, "streaming", False) and result.is_async:
-            return self._read_async(result)
-        body, is_whole = b"", True
-        if result.streaming:
-            body, is_whole, result.streaming_content = _head(result.streaming_content)
-        else:
-            body = result.content
-        return self._reply(result, body, is_whole), result
+        if not isinstance(self._plain.resolver_match, ResolverMatch):
+            return None
+        exchange = DjangoExchange()
+        self._plain.close = RequestCloser(self._plain.close, exchange)
+        return exchange
 
-    async def _read_async(self, result: Any) -> Any:
-        body, is_whole, result.streaming_content = await _head_async(result.streaming_content)
-        return self._reply(result, body, is_whole), result
+    def read_body(self, limit: int) -> Union[bytes, List[Field]]:
+        request = self._plain
+        if request.META.get("wsgi.input_terminated") and not request.META.get("CONTENT_LENGTH"):
+            # Django ignores a body without a length, but later requests compare it.
+            stream = request.META["wsgi.input"] = WsgiInput(request.META)
+            return stream.read_all(limit) or b""
+        if hasattr(request, "_body") or not hasattr(request, "_stream"):
+            return bytes(getattr(request, "body", b""))
+        if not request._read_started:
+            # `request.body` has a lower limit, which Django does not apply to uploads.
+            body: bytes = request._stream.read(limit + 1)
+            request._stream = io.BytesIO(body)
+            return body
+        # The CSRF middleware parses each form. Its fields have the same fingerprint as its bytes,
+        # unless the parser has replaced invalid characters.
+        if request.content_type == "multipart/form-data":
+            texts = [(name, one) for name, values in request.POST.lists() for one in values]
+            fields = [(name.encode(), b"", text.encode()) for name, text in texts]
+            for name, files in request.FILES.lists():
+                fields += [(name.encode(), one.name.encode(), _peek(one, limit)) for one in files]
+            if fields and not any("\ufffd" in name + text for name, text in texts):
+                return fields
+        raise Invalid(BODY_IS_GONE.format("`request.body`"))
 
-    def _reply(self, result: Any, body: bytes, is_whole: bool) -> Reply:
-        return Reply(result.status_code, list(result.items()), body, is_whole)
-
-    def answer(self, reply: Reply) -> Any:
+    def respond(self, response: Response) -> Any:
         from django.http import HttpResponse
 
-        response: Any = HttpResponse(reply.body, status=reply.status)
-        for name, value in reply.headers:
-            response[name] = value
-        return response
+        return _overwrite(HttpResponse(), response)
 
-    def status_of(self, error: Exception) -> Optional[int]:
+    def read_result(self, result: Any) -> Optional[Response]:
+        if getattr(result, "streaming", True):
+            return None
+        if not getattr(result, "is_rendered", True):
+            if hasattr(self.request, "accepted_renderer"):
+                # The REST framework sets these only later.
+                result.accepted_renderer = self.request.accepted_renderer
+                result.accepted_media_type = self.request.accepted_media_type
+                result.renderer_context = self.request.parser_context
+            result = result.render()
+        return Response(result.status_code, list(result.items()), result.content)
+
+    def status_of(self, error: BaseException) -> int:
         from django.core import exceptions
         from django.http import Http404
 
@@ -217,123 +283,235 @@ class Django:
         if rest and isinstance(error, rest.APIException):
             return int(error.status_code)
         known = {Http404: 404, exceptions.PermissionDenied: 403, exceptions.BadRequest: 400}
-        return next((status for kind, status in known.items() if isinstance(error, kind)), None)
+        return next((status for kind, status in known.items() if isinstance(error, kind)), 500)
+
+    def off_loop(self, function: Callable[[Any], Any]) -> Any:
+        from asgiref.sync import sync_to_async
+
+        # `request.user` queries the database, which Django forbids on the event loop.
+        return function if inspect.iscoroutinefunction(function) else sync_to_async(function)
+
+    def watch_commits(self, exchange: Exchange) -> None:
+        from django.db import connections
+
+        for database in connections.all(initialized_only=True):
+            if database.needs_rollback:
+                exchange.expect_commit()
+            # The transaction of a `TestCase` never commits.
+            is_in_test = any(block._from_testcase for block in database.atomic_blocks)
+            if database.in_atomic_block and database.commit_on_exit and not is_in_test:
+                database.on_commit(exchange.expect_commit())
 
 
-class Starlette:
-    def __init__(self, request: Any, response: Any) -> None:
-        """`response`: the parameter on which a FastAPI handler can set headers and the status."""
-        self.native, self._given = request, response
+def _peek(file: Any, limit: int) -> bytes:
+    """Reads a file, and leaves it for the handler to read."""
+    position = file.tell()
+    file.seek(0)
+    content: bytes = file.read(limit + 1)
+    file.seek(position)
+    return content
 
-    async def read_request(self) -> WebRequest:
-        r = self.native
-        fields = None
+
+def _overwrite(target: Any, response: Response) -> Any:
+    """Puts a response into one of Django, which has only one value for each header."""
+    for name in list(target.headers):
+        del target[name]
+    for name, _ in response.headers:
+        target[name] = response.header(name.lower())
+    target.status_code = response.status
+    if target.streaming:
+        target.streaming_content = [response.body]
+    else:
+        target.content = response.body
+    return target
+
+
+class ResourceClosers(List[Callable[[], None]]):
+    """Replaces a list in each response of Django. After the last middleware, Django adds
+    `request.close` to it, and nothing else connects a request with its final response."""
+
+    def __init__(self, response: Any) -> None:
+        self._response = weakref.ref(response)
+
+    def append(self, closer: Callable[[], None]) -> None:
+        super().append(closer)
+        if isinstance(closer, RequestCloser):
+            closer.exchange.observe(self._response())
+
+    def __reduce_ex__(self, protocol: Any) -> Any:
+        return list, (list(self),)  # Caches pickle responses.
+
+
+class RequestCloser:
+    def __init__(self, close: Callable[[], None], exchange: DjangoExchange) -> None:
+        self._close, self.exchange = close, exchange
+
+    def __call__(self) -> None:
+        self._close()
+
+
+class DjangoExchange(Exchange):
+    """Records the final response of Django, and ends the attempt when that is closed."""
+
+    # By the context that asgiref has for each request.
+    _of_asgi: ClassVar[MutableMapping[object, DjangoExchange]] = weakref.WeakKeyDictionary()
+
+    def __init__(self) -> None:
+        super().__init__()
+        context = _asgi_context()
+        if context is not None:
+            self._of_asgi[context] = self
+
+    @staticmethod
+    def on_exception(request: Any, **signal: Any) -> None:
+        """With `DEBUG_PROPAGATE_EXCEPTIONS`, a request that raises has no response."""
+        from django.conf import settings
+
+        closer = getattr(request, "close", None)
+        if isinstance(closer, RequestCloser) and settings.DEBUG_PROPAGATE_EXCEPTIONS:
+            closer.exchange.finish(False)
+
+    @staticmethod
+    def on_asgi_finished(**signal: Any) -> None:
+        """A request that Django has cancelled after a disconnect has no response."""
+        context = _asgi_context()
+        exchange = DjangoExchange._of_asgi.pop(context, None) if context else None
+        if exchange is not None and exchange.head is None:
+            exchange.finish(False)
+
+    def observe(self, response: Any) -> None:
+        self.start(response.status_code, list(response.items()))
+        del response[OUTCOME]
+        replacement = self.replacement()
+        if replacement is not None:
+            _overwrite(response, replacement)
+            return
+        # `close` sends the signal `request_finished`, whose receivers may commit.
+        close, self._is_sent, chunks = response.close, not response.streaming, None
+        if not response.streaming:
+            self.write(response.content)
+        elif response.is_async:
+            response.streaming_content = self._record_async(response.streaming_content)
+        else:
+            response.streaming_content = chunks = self._record(response.streaming_content)
+
+        def close_and_finish() -> None:
+            is_complete = False
+            try:
+                try:
+                    if chunks is not None:
+                        self.drain(chunks)
+                finally:
+                    close()
+                is_complete = self._is_sent
+            finally:
+                self.finish(is_complete)
+
+        response.close = close_and_finish
+
+    def _record(self, chunks: Iterable[bytes]) -> Any:
+        for chunk in self.with_context(chunks):
+            self.write(chunk)
+            yield chunk
+        self._is_sent = True
+
+    async def _record_async(self, chunks: AsyncIterator[bytes]) -> AsyncIterator[bytes]:
+        while not self._is_sent:
+            try:
+                with self.as_current():
+                    chunk = await chunks.__anext__()
+            except StopAsyncIteration:
+                self._is_sent = True
+            else:
+                self.write(chunk)
+                yield chunk
+
+
+def _asgi_context() -> object:
+    from asgiref.sync import SyncToAsync
+
+    return SyncToAsync.thread_sensitive_context.get(None)
+
+
+class Starlette(Adapter):
+    def __init__(self, request: Any) -> None:
+        self.request, self.context = request, request.scope
+
+    def target(self) -> Tuple[str, str]:
+        return self.context["path"], self.context.get("query_string", b"").decode(errors="replace")
+
+    def unwrapped_exchange(self) -> None:
+        if "router" in self.context or "endpoint" in self.context:
+            raise Invalid(NOT_OBSERVED.format("`Starlette.__call__`", "AsgiMiddleware"))
+
+    async def read_body(self, limit: int) -> bytes:
         try:
-            body = await r.body()
+            return bytes(await self.request.body())
         except RuntimeError:
-            body, fields = b"", []
-            for name, value in (await r.form()).multi_items():
-                if isinstance(value, str):
-                    fields.append(_field(name, value))
-                else:
-                    fields.append(_file(name, value.filename, await value.read()))
-                    await value.seek(0)
-        kind, host = r.headers.get("content-type", ""), r.headers.get("host", "")
-        return WebRequest(r.method, r.url.path, r.url.query, kind, body, fields, host)
+            raise Invalid(BODY_IS_GONE.format("`await request.body()`")) from None
 
-    async def read_response(self, result: Any) -> Tuple[Reply, Any]:
-        from starlette.responses import Response
+    def respond(self, response: Response) -> Any:
+        from starlette import responses
 
-        if not isinstance(result, Response):
-            result = await self._response(result)
-        response: Any = result
-        body, is_whole = getattr(response, "body", b""), True
-        if hasattr(response, "body_iterator"):
-            body, is_whole, response.body_iterator = await _head_async(response.body_iterator)
-        elif hasattr(response, "path"):
-            is_whole = os.path.getsize(response.path) <= RESULT_BYTES_MAX
-            with open(response.path, "rb") as file:
-                body = file.read(RESULT_BYTES_MAX)
-        return Reply(response.status_code, list(response.headers.items()), body, is_whole), response
+        result = responses.Response(response.body, response.status)
+        for name, value in response.headers:
+            result.headers.append(name, value)
+        return result
 
-    async def _response(self, result: Any) -> Any:
-        """Makes the response that FastAPI would make from the result of a route."""
-        from fastapi.responses import JSONResponse
-        from fastapi.routing import serialize_response
-        from fastapi.utils import is_body_allowed_for_status_code
+    def read_result(self, result: Any) -> Optional[Response]:
+        from starlette import responses
 
-        route = self.native.scope["route"]
-        names = ("include", "exclude", "by_alias", "exclude_unset", "exclude_defaults")
-        options = {name: getattr(route, f"response_model_{name}") for name in names}
-        options["exclude_none"] = route.response_model_exclude_none
-        content = await serialize_response(
-            field=route.response_field, response_content=result, **options
-        )
-        kind = getattr(route.response_class, "value", route.response_class) or JSONResponse
-        status = getattr(self._given, "status_code", None) or route.status_code or 200
-        response = kind(content, status_code=status)
-        if not is_body_allowed_for_status_code(status):
-            response.body = b""
-        if self._given is not None:
-            response.headers.raw.extend(self._given.headers.raw)
-        return response
+        if not isinstance(result, responses.Response) or not hasattr(result, "body"):
+            return None
+        return Response(result.status_code, result.headers.items(), bytes(result.body))
 
-    def answer(self, reply: Reply) -> Any:
-        from starlette.responses import Response
-
-        response = Response(reply.body, reply.status)
-        for name, value in reply.headers:
-            response.headers.append(name, value)
-        return response
-
-    def status_of(self, error: Exception) -> Optional[int]:
+    def status_of(self, error: BaseException) -> int:
         from starlette.exceptions import HTTPException
 
-        return error.status_code if isinstance(error, HTTPException) else None
+        return error.status_code if isinstance(error, HTTPException) else 500
+
+    def before_handler(self) -> None:
+        # With this extension the server would read a file itself, and it could not be stored.
+        extensions = dict(self.context.get("extensions") or {})
+        if extensions.pop("http.response.pathsend", None) is not None:
+            self.context["extensions"] = extensions
+
+    def watch_commits(self, exchange: Exchange) -> None:
+        """Depending on the version of FastAPI, dependencies with `yield` end before the response,
+        or after it and its background tasks. The late ones are on a stack in the scope."""
+        may_commit_late = False
+        for name, stack in self.context.items():
+            # These two stacks close uploads, and the dependencies with `scope="function"`.
+            is_early = name in ("fastapi_middleware_astack", "fastapi_function_astack")
+            is_late = isinstance(stack, contextlib.AsyncExitStack) and not is_early
+            if is_late and getattr(stack, "_exit_callbacks", True):
+                may_commit_late = True
+                _on_clean_exit(stack, exchange.expect_commit())
+        if isinstance(exchange, AsgiExchange):
+            exchange.may_commit_late = may_commit_late or self._has_asgi_middleware(exchange.owner)
+
+    def _has_asgi_middleware(self, app: Any) -> bool:
+        """Whether unknown code surrounds the route, which could commit after the response. A
+        function with `@app.middleware("http")` cannot: it has returned by then."""
+        from starlette.middleware.base import BaseHTTPMiddleware
+
+        is_mounted = "app_root_path" in self.context
+        if app is not self.context.get("app", self) or is_mounted or "route" not in self.context:
+            return True
+        around_router = getattr(app.router, "middleware_stack", None)
+        for layer in (app.middleware_stack, around_router, self.context["route"].app):
+            while layer is not None and layer is not app.router:
+                is_function = isinstance(layer, BaseHTTPMiddleware)
+                package = getattr(layer, "__module__", "").partition(".")[0]
+                if not is_function and package not in ("starlette", "fastapi"):
+                    return True
+                layer = getattr(layer, "app", None)
+        return False
 
 
-class InThread:
-    """For handlers that FastAPI calls in a thread: the request belongs to its event loop."""
-
-    def __init__(self, web: Web) -> None:
-        from anyio import from_thread  # Starlette is built on it.
-
-        self._web, self._run = web, from_thread.run
-        self.native, self.answer, self.status_of = web.native, web.answer, web.status_of
-
-    def read_request(self) -> Any:
-        return self._run(self._web.read_request)
-
-    def read_response(self, result: Any) -> Any:
-        return self._run(self._web.read_response, result)
-
-
-def _bytes(chunk: Any) -> bytes:
-    return chunk.encode() if isinstance(chunk, str) else bytes(chunk)
-
-
-def _head(chunks: Iterable[Any]) -> Tuple[bytes, bool, Iterator[bytes]]:
-    """Reads a stream up to the limit. Returns the bytes, whether they are all, and the stream as it
-    was before."""
-    read, left = bytearray(), map(_bytes, chunks)
-    for chunk in left:
-        read += chunk
-        if len(read) > RESULT_BYTES_MAX:
-            return bytes(read), False, itertools.chain([bytes(read)], left)
-    return bytes(read), True, iter([bytes(read)])
-
-
-async def _head_async(chunks: AsyncIterator[Any]) -> Tuple[bytes, bool, AsyncIterator[bytes]]:
-    read = bytearray()
-    async for chunk in chunks:
-        read += _bytes(chunk)
-        if len(read) > RESULT_BYTES_MAX:
-            return bytes(read), False, _chain(bytes(read), chunks)
-    return bytes(read), True, _chain(bytes(read), None)
-
-
-async def _chain(first: bytes, rest: Optional[AsyncIterator[Any]]) -> AsyncIterator[bytes]:
-    yield first
-    if rest is not None:
-        async for chunk in rest:
-            yield _bytes(chunk)
+def _on_clean_exit(stack: contextlib.AsyncExitStack[Any], callback: Callable[[], None]) -> None:
+    """Calls back after everything on the stack has ended without an error. A middleware may hide
+    such an error, because the response has already been sent."""
+    dependencies = stack.pop_all()
+    stack.push(lambda kind, error, traceback: None if error else callback())
+    stack.push_async_exit(dependencies)

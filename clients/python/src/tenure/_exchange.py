@@ -1,0 +1,266 @@
+"""One request and its response, and what the response means for the key.
+
+The decorator begins the attempt, because the caller is only known there. It cannot end it: after
+the handler has returned, the application may still fail to commit, or replace the response. So the
+decorator leaves the attempt in an `Exchange`. The code that passes the response to the server
+records it there, and calls `finish` when the application has finished the request.
+"""
+
+from __future__ import annotations
+
+import base64
+import contextlib
+import hashlib
+import logging
+import re
+import threading
+from contextvars import ContextVar
+from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, Tuple
+
+from ._core import Core, Json, payload
+from ._errors import Error, Fenced, Invalid, Refused
+from ._lease import now
+from ._once import RESULT_BYTES_MAX, Attempt, end
+from ._responses import Headers, Response, restore, superseded
+from ._steps import Steps
+
+log = logging.getLogger("tenure")
+
+# The name of the exchange in a WSGI environment or an ASGI scope.
+EXCHANGE = "tenure.exchange"
+# Nothing was done, or the request may succeed later: the key is free for any other request.
+RELEASED = (307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429)
+# A handler can set the outcome itself with this header: `final` or `retryable`. The client does not
+# receive it.
+OUTCOME = "idempotency-outcome"
+# Headers about the login, the time, the connection and the trace of one response.
+NOT_STORED = (
+    *("set-cookie", "date", "content-length", "connection", "keep-alive", "proxy-authenticate"),
+    *("proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"),
+    *("traceparent", "tracestate", "x-request-id", "x-correlation-id"),
+)
+# The service stores no more.
+HEADER_BYTES_MAX = 64 << 10
+# Words in the addresses of login pages.
+LOGIN_WORDS = {
+    *("login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2"),
+    "openid-connect",
+}
+# A stream continues without its client, so that a retry gets it. These limits stop an endless one.
+ABANDONED_SECONDS_MAX = 3600.0
+ABANDONED_BYTES_MAX = 16 << 20
+
+current: ContextVar[Optional[Exchange]] = ContextVar("tenure.exchange", default=None)
+
+
+def effect_key() -> str:
+    """In a handler with `@idempotent`: a key for other systems, such as a payment provider.
+
+    It is the same for each attempt at a request, and no other request has it, even if two callers
+    choose the same `Idempotency-Key`. A request without a key gets a random one.
+    """
+    exchange = current.get()
+    if exchange is None or not exchange.effect_key:
+        raise Invalid("effect_key() only works inside a handler with @idempotent")
+    return exchange.effect_key
+
+
+class Exchange:
+    """The state that the decorator shares with the code that sends the response."""
+
+    def __init__(self) -> None:
+        self.is_claimed = False
+        """The decorator handles this request. Other requests pass unchanged."""
+        self.is_finished = False
+        self.effect_key = ""
+        self.has_forgery_token = False
+        self.replay: Optional[Response] = None
+        """What the client gets, if the response is a replay."""
+        self.head: Optional[Response] = None
+        """The status and the headers that the application has sent."""
+        self.length: Optional[int] = None
+        """The size of the body, if it is known in advance."""
+        self.attempt: Optional[Tuple[Core, Attempt]] = None
+        self._outcome = self._key = ""
+        self._body, self._size, self._hash = bytearray(), 0, hashlib.sha256()
+        self._uncommitted: Set[object] = set()
+        self._is_superseded = False
+        # A handler in a thread may outlive its request.
+        self._mutex = threading.Lock()
+
+    @contextlib.contextmanager
+    def as_current(self) -> Iterator[None]:
+        token = current.set(self)
+        try:
+            yield
+        finally:
+            current.reset(token)
+
+    def with_context(self, chunks: Iterable[bytes]) -> Iterator[bytes]:
+        """Lets the code that produces a stream call `effect_key`."""
+        rest = iter(chunks)
+        while True:
+            with self.as_current():
+                chunk = next(rest, None)
+            if chunk is None:
+                return
+            yield chunk
+
+    def read_body(self, limit: int) -> Any:
+        """Returns the request body, or more than `limit` bytes of it, or `None` if it was not
+        copied. The result may be awaitable."""
+        return None
+
+    def adopt(self, core: Core, key: str, attempt: Attempt) -> bool:
+        """Takes over the attempt, unless the request has already ended."""
+        with self._mutex:
+            if not self.is_finished:
+                self.attempt, self._key, self.effect_key = (core, attempt), key, attempt.effect_key
+            return not self.is_finished
+
+    def expect_commit(self) -> Callable[[], None]:
+        """A success is only stored if the returned function is called before `finish`."""
+        uncommitted, transaction = self._uncommitted, object()
+        uncommitted.add(transaction)
+        return lambda: uncommitted.discard(transaction)
+
+    # The response.
+
+    def start(self, status: int, headers: Headers) -> Headers:
+        """Records the head of the response, and returns the headers for the client."""
+        head = Response(status, headers)
+        self._outcome, head.headers = head.header(OUTCOME), head.without(OUTCOME)
+        length = "0" if status in (204, 304) else head.header("content-length")
+        self.head, self.length = head, int(length) if length.isdecimal() else None
+        return head.headers
+
+    def write(self, chunk: bytes) -> None:
+        self._size += len(chunk)
+        self._hash.update(chunk)
+        if self._size <= RESULT_BYTES_MAX:
+            self._body += chunk
+
+    def is_full(self) -> bool:
+        """Whether a client would consider the body complete after what was written."""
+        return self.length is not None and self._size >= self.length
+
+    def is_worth_finishing(self, abandoned: float) -> bool:
+        """Whether to continue although the client disconnected at the time `abandoned`."""
+        has_time = now() < abandoned + ABANDONED_SECONDS_MAX
+        return self.attempt is not None and has_time and self._size <= ABANDONED_BYTES_MAX
+
+    def replacement(self) -> Optional[Response]:
+        """What to send instead of the application's response, if nothing was sent yet."""
+        if self.head is not None and self._is_superseded:
+            return superseded(self.head)
+        # With another status, a middleware has replaced the replay, for example by an error.
+        if self.head is not None and self.replay and self.replay.status == self.head.status:
+            return restore(self.replay, self.head)
+        return None
+
+    def record(
+        self, chunks: Iterable[bytes], close: Callable[[], object], is_stream: bool
+    ) -> Generator[bytes, None, None]:
+        """Yields the chunks of a body as they are produced. Only the last one waits until the
+        application has finished and the response is stored."""
+        last = b""
+        try:
+            try:
+                for chunk in self.with_context(chunks):
+                    self.write(chunk)
+                    if is_stream and not self.is_full():
+                        yield chunk
+                    else:
+                        last += chunk
+            finally:
+                close()
+        except GeneratorExit:
+            self._abandon()
+            raise
+        except BaseException:
+            self.finish(False)
+            raise
+        self.finish(True)
+        if last:
+            yield last
+
+    def drain(self, chunks: Generator[bytes, None, None]) -> None:
+        """Finishes what `record` has returned, when the client reads no more."""
+        abandoned = now()
+        with contextlib.closing(chunks):
+            while self.is_worth_finishing(abandoned) and next(chunks, None) is not None:
+                pass
+
+    # The end.
+
+    def finish(self, is_complete: bool) -> None:
+        """Ends the attempt. `is_complete`: the application has sent all, and did not fail."""
+        taken = self._take_attempt()
+        if taken is not None:
+            taken[0].run(self._end(taken[1], is_complete))
+
+    async def finish_async(self, is_complete: bool) -> None:
+        taken = self._take_attempt()
+        if taken is not None:
+            await taken[0].run_async(self._end(taken[1], is_complete))
+
+    def _abandon(self) -> None:
+        """Ends the attempt without blocking, because the garbage collector may be the caller."""
+        taken = self._take_attempt()
+        if taken is not None:
+            taken[0].background.finish(lambda: end(taken[1], "fail", {"unknown": True}))
+
+    # Otherwise the heartbeats would keep the attempt of a dropped request alive forever.
+    __del__ = _abandon
+
+    def _take_attempt(self) -> Optional[Tuple[Core, Attempt]]:
+        with self._mutex:
+            taken, self.attempt, self.is_finished = self.attempt, None, True
+            return taken
+
+    def _end(self, attempt: Attempt, is_complete: bool) -> Steps[None]:
+        call, outcome = self._decide(is_complete)
+        if "unknown" in outcome:
+            log.warning("the outcome of the request with key `%s` is unknown", self._key)
+        try:
+            yield from end(attempt, call, outcome)
+        except Fenced:
+            self._is_superseded = True
+        except Refused as error:
+            log.warning("the response for key `%s` is not stored: %s", self._key, error)
+        except Error:
+            pass  # The response does not wait for the service: the background continues.
+
+    def _decide(self, is_complete: bool) -> Tuple[str, Json]:
+        head, unknown = self.head, ("fail", {"unknown": True})
+        if head is None:
+            return unknown
+        if self._outcome == "retryable":
+            return "fail", {"retryable": True}
+        if self._outcome != "final":
+            # The page may send the same request again, with a new token.
+            may_be_stale = self.has_forgery_token and head.status in (400, 422)
+            if head.status in RELEASED or may_be_stale:
+                return "fail", {"nothing_ran": True}
+            if head.status == 408 or head.status >= 500:
+                return unknown
+        is_rolled_back = head.status < 400 and self._uncommitted
+        if not is_complete or is_rolled_back or self._size < (self.length or 0):
+            return unknown
+        # A corrected request may use the key, and so may the same request after a login.
+        is_replaceable = 400 <= head.status < 500 or _leads_to_login(head)
+        result: Json = {"status": head.status, "replaceable": is_replaceable}
+        headers = head.without(*NOT_STORED)
+        header_bytes = sum(len(f"{name}{value}".encode()) for name, value in headers)
+        if self._size <= RESULT_BYTES_MAX and header_bytes <= HEADER_BYTES_MAX:
+            result["headers"] = [{"name": name, "value": value} for name, value in headers]
+            result.update(payload("body", bytes(self._body)))
+        else:
+            digest = base64.b64encode(self._hash.digest()).decode()
+            result["not_retained"] = {"size": self._size, "sha256": digest}
+        return "complete", {"result": result}
+
+
+def _leads_to_login(head: Response) -> bool:
+    words = re.split(r"[^a-z0-9_-]", head.header("location").lower().partition("?")[0])
+    return 300 <= head.status < 400 and not LOGIN_WORDS.isdisjoint(words)

@@ -1,0 +1,166 @@
+"""Responses that replace those of a handler: replays and errors.
+
+A response is stored as the client received it, after all middleware. But a replay starts at the
+handler, so it passes that middleware a second time. The middleware gets it without compression and
+without the CORS headers of other origins. `restore` then undoes what was added twice.
+"""
+
+from __future__ import annotations
+
+import importlib
+import json
+import logging
+import math
+import re
+from dataclasses import dataclass
+from http import HTTPStatus
+from typing import List, Optional, Tuple
+
+from ._core import Json, read_payload
+from ._errors import Error, InFlight, Mismatch, NeedsReconcile, NotRetained, Refused
+
+log = logging.getLogger("tenure")
+
+Headers = List[Tuple[str, str]]
+
+# Modules with a function `decompress`. An application that compresses has one of them.
+DECODERS = {
+    "gzip": ("gzip",),
+    "deflate": ("zlib",),
+    "br": ("brotli", "brotlicffi"),
+    "zstd": ("compression.zstd", "backports.zstd", "pyzstd", "zstandard"),
+}
+# Middleware cannot change these headers of a replay, because they describe the stored body.
+OF_BODY = ("content-type", "content-encoding", "content-length", "transfer-encoding", "etag")
+
+
+@dataclass
+class Response:
+    """A response, independent of the framework."""
+
+    status: int
+    headers: Headers
+    body: bytes = b""
+
+    def values(self, name: str) -> List[str]:
+        return [value for other, value in self.headers if other.lower() == name]
+
+    def header(self, name: str) -> str:
+        return ", ".join(self.values(name))
+
+    def without(self, *names: str) -> Headers:
+        return [(name, value) for name, value in self.headers if name.lower() not in names]
+
+
+def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, Response]:
+    """Returns a stored response as the middleware gets it, and as the client gets it."""
+    result = stored["result"]
+    headers = [(one["name"], one["value"]) for one in result["headers"]]
+    headers.append(("idempotent-replayed", "true"))
+    headers.append(("age", str(int(stored["finished_ms"]) // 1000)))
+    headers.append(("idempotency-first-seen", str(int(stored["first_seen_ms"]) // 1000)))
+    response = Response(result["status"], headers, read_payload(result, "body"))
+    if response.header("access-control-allow-origin") not in ("", "*", origin):
+        response.headers = [header for header in headers if not _is_cors(header[0])]
+    encoding = response.header("content-encoding").lower()
+    if encoding in ("", "identity"):
+        return response, response
+    is_accepted = _accepts(accept_encoding, encoding)
+    body = _decompress(encoding, response.body)
+    if body is None:
+        why = f"the request has run, but its response is stored as {encoding}: accept this encoding"
+        response = response if is_accepted else problem(409, "result-not-retained", "ask", why)
+        return response, response
+    plain = Response(response.status, response.without("content-encoding"), body)
+    return plain, response if is_accepted else plain
+
+
+def restore(original: Response, head: Response) -> Response:
+    """Combines a replay with the headers that it has after the middleware. If the middleware has
+    added a header again, the new value replaces the stored one."""
+    headers = [header for header in original.headers if header[0].lower() in OF_BODY]
+    spellings = {name.lower(): name for name, _ in original.headers + head.headers}
+    for name, spelling in spellings.items():
+        if name in OF_BODY:
+            continue
+        stored, values = original.values(name), head.values(name)
+        added = values[len(stored) :]
+        values = stored[: -len(added)] + added if added else values or stored
+        if name == "vary":
+            values = [", ".join(dict.fromkeys(re.findall(r"[^\s,]+", ",".join(values))))]
+        headers += [(spelling, value) for value in values]
+    if original.status not in (204, 304):
+        headers.append(("content-length", str(len(original.body))))
+    return Response(original.status, headers, original.body)
+
+
+def _is_cors(name: str) -> bool:
+    return name.lower().startswith("access-control-")
+
+
+def _accepts(accept_encoding: str, encoding: str) -> bool:
+    offers = (offer.partition(";") for offer in accept_encoding.lower().replace(" ", "").split(","))
+    is_accepted = {name: not re.fullmatch(r"q=0(\.0*)?", weight) for name, _, weight in offers}
+    return is_accepted.get(encoding, is_accepted.get("*", False))
+
+
+def _decompress(encoding: str, body: bytes) -> Optional[bytes]:
+    for module in DECODERS.get(encoding, ()):
+        try:
+            return bytes(importlib.import_module(module).decompress(body))
+        except Exception as error:  # Each module has its own errors.
+            log.debug("%s cannot decompress a stored response: %s", module, error)
+    return None
+
+
+def superseded(head: Response) -> Response:
+    """Replaces a response that has already passed the middleware, so it keeps the CORS headers."""
+    why = "another attempt took over while this one was running: retry to get its response"
+    cors = [header for header in head.headers if _is_cors(header[0]) or header[0].lower() == "vary"]
+    return restore(problem(409, "superseded", "same-key", why, 1), Response(409, cors))
+
+
+def refusal(error: Error) -> Response:
+    """The response to a request whose attempt could not begin."""
+    if isinstance(error, InFlight):
+        why = "a request with this key is still running: retry later"
+        return problem(409, "in-flight", "same-key", why, error.retry_after)
+    if isinstance(error, Mismatch):
+        why = (
+            "the key was first used for another request. Use a new key for a new request. If this "
+            "is a retry, something in it has changed: with a new key, the work may be done twice"
+        )
+        return problem(422, "mismatch", "ask", why)
+    if isinstance(error, NeedsReconcile):
+        why = (
+            "an earlier request with this key may have done its work: "
+            "someone has to check this, and decide"
+        )
+        return problem(409, "needs-reconcile", "ask", why)
+    if isinstance(error, NotRetained):
+        why = "the request has run, but its response is no longer stored: read what it has changed"
+        return problem(409, "result-not-retained", "ask", why)
+    if isinstance(error, Refused) and error.code == "INVALID":
+        return problem(400, "key-malformed", "new-key", str(error))
+    # The client must not see the addresses and names of this network.
+    log.warning("a request is refused because its key cannot be checked: %s", error)
+    # An earlier try may have done its work.
+    why = "the service that stores the keys is unavailable, so this try did nothing"
+    after = error.retry_after if isinstance(error, Refused) else 1
+    return problem(503, "unavailable", "same-key", why, after)
+
+
+def problem(
+    status: int, kind: str, retry: str, why: str, after: Optional[float] = None
+) -> Response:
+    """An error as in RFC 9457. `retry` says what the client should do."""
+    body = {
+        "type": f"urn:tenure:idempotency:{kind}",
+        "title": HTTPStatus(status).phrase,
+        "status": status,
+        "detail": why,
+    }
+    headers = [("content-type", "application/problem+json"), ("idempotency-retry", retry)]
+    if after is not None:
+        headers.append(("retry-after", str(max(1, math.ceil(after)))))
+    return Response(status, headers, json.dumps(body).encode())

@@ -1,0 +1,73 @@
+"""The one Django site that a process can have, and browsers for WSGI and ASGI applications."""
+
+from __future__ import annotations
+
+import asyncio
+import atexit
+import os
+import tempfile
+from typing import Any, Callable, Dict, List
+
+import django
+import httpx
+import werkzeug
+from django.conf import settings
+from tenure._responses import Response
+
+handle, database = tempfile.mkstemp(".sqlite3")
+os.close(handle)
+atexit.register(os.unlink, database)
+settings.configure(
+    ROOT_URLCONF=__name__,
+    ALLOWED_HOSTS=["*"],
+    SECRET_KEY="not secret",
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": database}},
+    REST_FRAMEWORK={"UNAUTHENTICATED_USER": None},
+    CORS_ALLOWED_ORIGINS=["https://a.example", "https://b.example"],
+)
+django.setup()
+
+urlpatterns: List[Any] = []
+
+# Takes the path, the body and the headers. The response is as it was sent, without decompression.
+Post = Callable[[str, bytes, Dict[str, str]], Response]
+
+
+def serve(route: str, view: Any, middleware: List[str], entry: str, raises: bool = False) -> Post:
+    """`entry`: `wsgi`, `asgi`, or `test` for the test client, which has its own handler."""
+    from django import urls
+    from django.core.handlers.asgi import ASGIHandler
+    from django.core.handlers.wsgi import WSGIHandler
+    from django.test import Client
+
+    urlpatterns[:] = [urls.path(route, view)]
+    urls.clear_url_caches()
+    settings.MIDDLEWARE, settings.DEBUG_PROPAGATE_EXCEPTIONS = middleware, raises
+    if entry != "test":
+        return wsgi(WSGIHandler()) if entry == "wsgi" else asgi(ASGIHandler(), raises)
+
+    def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
+        kind = headers.get("Content-Type", "application/json")
+        response = Client(raise_request_exception=False).post(path, body, kind, headers=headers)
+        cookies = [("Set-Cookie", cookie.OutputString()) for cookie in response.cookies.values()]
+        return Response(response.status_code, [*response.items(), *cookies], b"".join(response))
+
+    return post
+
+
+def wsgi(app: Any) -> Post:
+    def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
+        response = werkzeug.Client(app).post(path, data=body, headers=headers, buffered=True)
+        return Response(response.status_code, list(response.headers), response.data)
+
+    return post
+
+
+def asgi(app: Any, raises: bool = False) -> Post:
+    async def post(path: str, body: bytes, headers: Dict[str, str]) -> Response:
+        request = httpx.Request("POST", f"http://localhost{path}", content=body, headers=headers)
+        response = await httpx.ASGITransport(app, raises).handle_async_request(request)
+        raw = b"".join([chunk async for chunk in response.aiter_raw()])
+        return Response(response.status_code, response.headers.multi_items(), raw)
+
+    return lambda *request: asyncio.run(post(*request))

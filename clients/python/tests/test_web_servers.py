@@ -1,0 +1,76 @@
+"""Streams and clients that disconnect, with gunicorn and uvicorn."""
+
+from __future__ import annotations
+
+import http.client
+import re
+from contextlib import closing, contextmanager
+from typing import Iterator
+
+import pytest
+from conftest import Programs
+from patience import SOON, until
+
+GUNICORN = ["-m", "gunicorn", "--bind", "127.0.0.1:0", "--no-control-socket"]
+UVICORN = ["-m", "uvicorn", "--port", "0", "--lifespan", "off", "--factory"]
+SERVERS = {
+    "flask": [*GUNICORN, "served:flask_app()"],
+    "django wsgi": [*GUNICORN, "served:django_wsgi()"],
+    "django asgi": [*UVICORN, "served:django_asgi"],
+    "fastapi": [*UVICORN, "served:fastapi_app"],
+}
+
+
+@contextmanager
+def serving(programs: Programs, kind: str) -> Iterator[int]:
+    server = programs.start(*SERVERS[kind])
+    assert server.stdout
+    ports = (re.search(r"http://127\.0\.0\.1:(\d+)", line) for line in server.stdout)
+    try:
+        yield int(next(found for found in ports if found)[1])
+    finally:
+        server.terminate()  # A kill would leave the worker of gunicorn behind.
+        server.wait(SOON)
+
+
+def send(port: int, path: str, user: str, file: str = "") -> http.client.HTTPConnection:
+    phone = http.client.HTTPConnection("127.0.0.1", port, timeout=SOON)
+    headers = {"Idempotency-Key": "1", "X-User": user, "X-File": file, "Connection": "close"}
+    # Without a length, the body is sent in chunks.
+    phone.request("POST", f"/{path}", iter([b"hello"]), headers)
+    return phone
+
+
+@pytest.mark.parametrize("kind", SERVERS)
+def test_a_stream_arrives_at_once_and_is_stored_without_its_client(
+    programs: Programs, name: str, kind: str
+) -> None:
+    with serving(programs, kind) as port:
+        # The first request of Django is special, because its views are not imported yet.
+        for file, disconnects in (("first", False), ("second", True)):
+            with send(port, file, name).getresponse() as response:
+                first = response.readline()
+                if disconnects:
+                    response.close()
+                (programs.folder / file).touch()
+                assert disconnects or response.read() == b"more\n" * 100
+            with send(port, file, name).getresponse() as again:
+                assert again.read() == first + b"more\n" * 100
+                assert again.headers["Idempotent-Replayed"] == "true"
+
+
+def test_django_finishes_a_view_without_its_client(programs: Programs, name: str) -> None:
+    def retry_after_disconnect(user: str) -> bytes:
+        with closing(send(port, "slow", user, user)):
+            until((programs.folder / "began").exists)
+        (programs.folder / "began").unlink()
+        # When this is answered, the server has also noticed the disconnect.
+        send(port, "no/route", user).getresponse().close()
+        (programs.folder / user).touch()
+        with send(port, "slow", user).getresponse() as response:
+            return response.read()
+
+    with serving(programs, "django asgi") as port:
+        # Django cancels its first request all the same. That must not block the key forever.
+        assert re.search(b"needs-reconcile|more", retry_after_disconnect(f"{name}-first"))
+        assert retry_after_disconnect(f"{name}-second").endswith(b"more\n")
