@@ -1,6 +1,6 @@
 //! The clients of this repository, and its web page.
 
-use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, POSTGRESQL, PYTHON};
+use crate::needs::{CHROMIUM, CURL, GO, IP, NGINX, NODE, POSTGRESQL, PYTHON, PYTHON_3_12};
 use crate::run::{Result, Runner, search_path};
 use crate::suite::{Suite, suite};
 use crate::tools::{self, build_go, ours};
@@ -26,6 +26,10 @@ pub(crate) const OWN: &[Suite] = &[
     suite("own-clients/python", &[PYTHON, POSTGRESQL, CURL], "", |t, args| {
         let path = format!("{}/bin:{}", tools::own_python(t)?, search_path());
         with_member(t, "")?.with("PATH", &path).run("clients/python/test.sh", "", args)
+    }),
+    suite("own-clients/python-frameworks", &[PYTHON_3_12], "-n 2", |t, args| {
+        let pytest = tools::other_frameworks(t)? + "/bin/pytest";
+        with_member(t, "clients/python")?.run(&pytest, "-q -o python_files=test_web*.py", args)
     }),
     suite("own-clients/typescript", &[NODE, POSTGRESQL], "", |t, args| {
         tools::node_modules(t, "clients/typescript")?;

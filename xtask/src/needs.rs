@@ -48,6 +48,8 @@ pub(crate) const PROTOC: Need = need(
     "protobuf-compiler libprotobuf-dev",
 );
 pub(crate) const PYTHON: Need = need("Python", "python3 -c 'import ensurepip'", "python3-venv");
+/// Django 6 needs it. The variable lets pyenv find a version that is installed but not selected.
+pub(crate) const PYTHON_3_12: Need = need("Python 3.12", "PYENV_VERSION=3.12 python3.12 -c 'import ensurepip'", "");
 pub(crate) const REDIS: Need = need("Redis", "command -v redis-server", "redis-server");
 pub(crate) const ROOT: Need = need("root", "[ $(id -u) = 0 ]", "");
 pub(crate) const SYSTEMD: Need = need("systemd", "command -v systemd-analyze", "systemd");

@@ -4,7 +4,7 @@
 //!
 //! Each function installs its tool if necessary, and returns its path.
 
-use crate::needs::{GO, JAVA, NODE, Need, PYTHON};
+use crate::needs::{GO, JAVA, NODE, Need, PYTHON, PYTHON_3_12};
 use crate::run::{Result, Runner, once, path, root};
 
 /// Every build selects the whole workspace. A smaller one would select other features of the
@@ -16,7 +16,7 @@ const QUIET_PIP: &str = "--quiet --disable-pip-version-check";
 pub(crate) type Install = fn(&Runner) -> Result<String>;
 
 /// What `cargo xtask test` downloads, with the package manager that does it.
-pub(crate) const DOWNLOADS: [(&Need, &str, Install); 16] = [
+pub(crate) const DOWNLOADS: [(&Need, &str, Install); 17] = [
     (&GO, "etcd", etcd),
     (&GO, "a reverse proxy", gate_proxy),
     (&PYTHON, "OpenAPI tools", openapi_validator),
@@ -28,6 +28,7 @@ pub(crate) const DOWNLOADS: [(&Need, &str, Install); 16] = [
     (&PYTHON, "python-consul", python_consul),
     (&PYTHON, "what our client's tests need", own_python),
     (&PYTHON, "the test suite of JSON Schema", json_schema_suite),
+    (&PYTHON_3_12, "other versions of web frameworks", other_frameworks),
     (&JAVA, "jetcd", |t| jars(t, "jetcd", "tests/clients/java")),
     (&JAVA, "ZooKeeper", |t| jars(t, "zookeeper-client", "tests/zookeeper/client")),
     (&NODE, "TypeScript", |t| node_modules(t, "clients/typescript")),
@@ -113,7 +114,15 @@ pub(crate) fn etcd3_py(t: &Runner) -> Result<String> {
 
 /// A directory with the Python client of this repository and the dependencies of its tests.
 pub(crate) fn own_python(t: &Runner) -> Result<String> {
-    python(t, "python", "--editable clients/python[test]")
+    python(t, "python", "--editable clients/python[test] Django==5.2.*")
+}
+
+/// The same with the other supported major version of each web framework. For `FastAPI`, which has
+/// none, this is the last version whose dependencies end before the response is sent.
+pub(crate) fn other_frameworks(t: &Runner) -> Result<String> {
+    let packages = "--editable clients/python[test-web] Django==6.* Flask==2.* Werkzeug==2.* fastapi==0.117.*";
+    let t = t.plain().with("PYENV_VERSION", "3.12");
+    virtual_environment(&t, "python3.12", "python-frameworks", packages)
 }
 
 /// pytest with the client kazoo for ZooKeeper, and the tests that it ships.
@@ -186,10 +195,14 @@ fn pytest(t: &Runner, name: &str, packages: &str) -> Result<String> {
 
 /// A virtual environment with these Python packages.
 fn python(t: &Runner, name: &str, packages: &str) -> Result<String> {
+    virtual_environment(&t.plain(), "python3", name, packages)
+}
+
+fn virtual_environment(t: &Runner, interpreter: &str, name: &str, packages: &str) -> Result<String> {
     installed(&format!("target/tools/{name}"), packages, |directory| {
-        t.plain().run("python3", "-m venv", &[directory])?;
+        t.run(interpreter, "-m venv", &[directory])?;
         let pip = format!("install {QUIET_PIP} {packages}");
-        t.plain().run(&format!("{directory}/bin/pip"), &pip, &[])
+        t.run(&format!("{directory}/bin/pip"), &pip, &[])
     })
 }
 
