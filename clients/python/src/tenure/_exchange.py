@@ -20,8 +20,9 @@ from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, 
 from ._core import Core, Json, payload
 from ._errors import Error, Fenced, Invalid, Refused
 from ._lease import now
-from ._once import RESULT_BYTES_MAX, Attempt, end
+from ._once import Attempt, end
 from ._responses import Headers, Response, restore, superseded
+from ._results import RESULT_BYTES_MAX
 from ._steps import Steps
 
 log = logging.getLogger("tenure")

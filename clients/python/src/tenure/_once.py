@@ -31,7 +31,6 @@ from ._errors import (
 from ._keys import Key, key_text
 from ._lease import Lease, now
 from ._requests import Request
-from ._results import RESULT_BYTES_MAX as RESULT_BYTES_MAX
 from ._results import decode, encode
 from ._session import TTL, process
 from ._steps import Do, HasCore, Pause, Steps, has_run
