@@ -174,10 +174,12 @@ func WrapServer(next http.Handler) http.Handler {
 		r = plainRequest(context.WithValue(r.Context(), wrappedContextKey{}, wrapped), r)
 		r.Body = wrapped.body
 		response, returned := newRecorder(w), false
+		response.ignoresClient = true
 		defer func() {
 			if run := wrapped.end(); run != nil {
 				run.finish(response, returned)
 			} else if returned {
+				wrapped.restoreReplay(response)
 				response.release()
 			}
 		}()
@@ -199,7 +201,39 @@ type wrappedRequest struct {
 
 	mu       sync.Mutex
 	run      *keyedRun
+	replay   *storedResponse
 	hasEnded bool
+}
+
+type storedResponse struct {
+	status int
+	header http.Header
+	body   string
+}
+
+func (w *wrappedRequest) setReplay(stored *storedResponse) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	w.replay = stored
+}
+
+// restoreReplay undoes what outer middleware has done to a replay, because the stored response has
+// passed through it once already. A replay that it has turned into an error stays one.
+func (w *wrappedRequest) restoreReplay(response *recorder) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	stored := w.replay
+	if stored == nil || response.isLive || response.status != stored.status ||
+		!haveSameEncoding(response.header, stored.header) {
+		return
+	}
+	maps.Copy(response.header, stored.header)
+	response.header.Del("Content-Length")
+	response.body = []byte(stored.body)
+}
+
+func haveSameEncoding(a, b http.Header) bool {
+	return a.Get("Content-Encoding") == b.Get("Content-Encoding")
 }
 
 // requestName distinguishes a request from others that a handler makes with the same context.
@@ -391,7 +425,11 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 	header.Set("Idempotent-Replayed", "true")
 	header.Set("Age", strconv.FormatInt(replay.Finished/1000, 10))
 	header.Set("Idempotency-First-Seen", strconv.FormatInt(replay.FirstSeen/1000, 10))
-	w.WriteHeader(cmp.Or(replay.Result.Status, http.StatusOK)) // an operator may have given none
+	status := cmp.Or(replay.Result.Status, http.StatusOK) // an operator may have given none
+	if wrapped := wrappedOf(r); wrapped != nil {
+		wrapped.setReplay(&storedResponse{status, stored.Clone(), replay.body()})
+	}
+	w.WriteHeader(status)
 	io.WriteString(w, replay.body())
 }
 
@@ -458,15 +496,14 @@ var released = []int{307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428,
 
 // outcome returns the call that ends the attempt, by the response that the client gets.
 func (run *keyedRun) outcome(final *recorder) func() error {
-	// A replay passes through outer middleware again. So the handler's own response is stored,
-	// unless that middleware has replaced it.
-	response := final
-	if run.returned && run.response.status == final.status && final.header.Get(outcomeHeader) == "" {
-		response = run.response
+	response, status, stated := final, final.status, final.header.Get(outcomeHeader)
+	isCut := final.isCut()
+	if run.returned && run.response.status == status {
+		stated, isCut = cmp.Or(stated, run.response.header.Get(outcomeHeader)), isCut || run.response.isCut()
+		if !haveSameEncoding(final.header, run.response.header) { // a retry may accept other encodings
+			response = run.response
+		}
 	}
-	status, stated := response.status, response.header.Get(outcomeHeader)
-	length, err := strconv.Atoi(response.header.Get("Content-Length"))
-	isCut := err == nil && length > response.size && status != http.StatusNotModified
 	switch {
 	case stated == "retryable":
 		return run.fail("retryable")

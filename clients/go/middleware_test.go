@@ -166,6 +166,32 @@ func TestAResponseIsStoredOnlyIfItsCommitSucceeds(t *testing.T) {
 	}
 }
 
+func TestARetryGetsTheErrorOfACommitEvenIfItHasTheStatusOfTheSuccess(t *testing.T) {
+	t.Parallel()
+	var commits, runs atomic.Int32
+	transaction := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		buffer := &bufferedWriter{ResponseWriter: w}
+		if next.ServeHTTP(buffer, r); commits.Add(1) == 1 {
+			w.Header().Set("Location", "/sorry")
+			buffer.body = *bytes.NewBufferString("the commit failed")
+		}
+		w.Header().Add("X-Layout", "shop")
+		w.WriteHeader(buffer.status)
+		fmt.Fprintf(w, "<main>%s</main>", &buffer.body)
+	})
+	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		w.Header().Set("Location", "/orders/1")
+		fmt.Fprint(w, "order ", runs.Add(1))
+	}, WrapServer, transaction, protect(t))
+	for range 2 {
+		got := post(t, url, "")
+		if got.body != "<main>the commit failed</main>" || got.header.Get("Location") != "/sorry" ||
+			len(got.header["X-Layout"]) != 1 || runs.Load() != 1 {
+			t.Fatal(got, runs.Load())
+		}
+	}
+}
+
 func TestNothingRunsBehindABufferWithoutWrapServer(t *testing.T) {
 	t.Parallel()
 	for _, name := range []string{"buffer", "recorder"} {
@@ -196,7 +222,7 @@ func TestAnErrorThatOuterMiddlewareWritesIsStored(t *testing.T) {
 		}
 		url := serve(t, handle, WrapServer, writesErrors, protect(t)) + how
 		first, retry := post(t, url, "a"), post(t, url, "a")
-		if first.status != 404 || retry.status != 404 || !strings.HasPrefix(retry.body, first.body) || runs.Load() != 1 {
+		if first.status != 404 || retry.status != 404 || retry.body != first.body || runs.Load() != 1 {
 			t.Error(how, first, retry, runs.Load())
 		}
 		if corrected := post(t, url, "b"); runs.Load() != 2 {

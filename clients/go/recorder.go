@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"reflect"
 	"slices"
+	"strconv"
 	"strings"
 	"time"
 )
@@ -160,6 +161,12 @@ func (r *recorder) goLive() {
 func (r *recorder) release() {
 	r.goLive()
 	r.isDone = true
+}
+
+// isCut reports whether the body is shorter than its header says.
+func (r *recorder) isCut() bool {
+	length, err := strconv.Atoi(r.header.Get("Content-Length"))
+	return err == nil && length > r.size && r.status != http.StatusNotModified
 }
 
 // trailers returns the trailers that were set so far, each name with http.TrailerPrefix.
