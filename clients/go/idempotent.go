@@ -16,6 +16,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -163,18 +164,26 @@ func EffectKey(ctx context.Context) string {
 //
 // A response is then stored after all middleware has returned. If a commit fails after the handler
 // has reported success, the outcome is unknown, and no retry gets that success. Bodies up to 16 MiB
-// can be compared even if other middleware has read them. Requests without a key pass unchanged.
+// can be compared even if other middleware has read them, unless that middleware also sets the key.
+// Responses of routes without Idempotent are passed on as they are written.
 func WrapServer(next http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if key, _ := keyOf(r); key == "" || wrappedOf(r) != nil {
+		if isSafe(r.Method) || wrappedOf(r) != nil {
 			next.ServeHTTP(w, r)
 			return
 		}
-		wrapped := &wrappedRequest{name: requestName(r), body: copyBody(r, defaultMaxBody)}
-		r = plainRequest(context.WithValue(r.Context(), wrappedContextKey{}, wrapped), r)
-		r.Body = wrapped.body
+		wrapped := &wrappedRequest{name: requestName(r), target: r.RequestURI, path: r.URL.Path}
+		ctx := context.WithValue(r.Context(), wrappedContextKey{}, wrapped)
+		if key, _ := keyOf(r); key == "" { // middleware may still set one, such as a webhook's id
+			r = r.WithContext(ctx)
+		} else {
+			r = plainRequest(ctx, r)
+			wrapped.body = copyBody(r, defaultMaxBody)
+			r.Body = wrapped.body
+		}
+		defer removeUploads(r)
 		response, returned := newRecorder(w), false
-		response.ignoresClient = true
+		response.ignoresClient, response.isProtected = true, &wrapped.isProtected
 		defer func() {
 			if run := wrapped.end(); run != nil {
 				run.finish(response, returned)
@@ -188,6 +197,14 @@ func WrapServer(next http.Handler) http.Handler {
 	})
 }
 
+// removeUploads deletes the temporary files of a form. The server does this only for its own
+// request, not for a copy.
+func removeUploads(r *http.Request) {
+	if r.MultipartForm != nil {
+		r.MultipartForm.RemoveAll()
+	}
+}
+
 type (
 	runContextKey     struct{}
 	wrappedContextKey struct{}
@@ -196,8 +213,9 @@ type (
 // wrappedRequest is what WrapServer and Idempotent share. They may run in different goroutines, as
 // with http.TimeoutHandler.
 type wrappedRequest struct {
-	name string
-	body *bodyCopy
+	name, target, path string
+	body               *bodyCopy   // nil if the client has sent no key
+	isProtected        atomic.Bool // Idempotent runs or replays the request
 
 	mu       sync.Mutex
 	run      *keyedRun
@@ -242,7 +260,13 @@ func requestName(r *http.Request) string {
 }
 
 func wrappedOf(r *http.Request) *wrappedRequest {
-	if wrapped, ok := r.Context().Value(wrappedContextKey{}).(*wrappedRequest); ok && wrapped.name == requestName(r) {
+	wrapped, ok := r.Context().Value(wrappedContextKey{}).(*wrappedRequest)
+	if !ok {
+		return nil
+	}
+	// Middleware may have set the key, and a router may have removed a prefix of the path.
+	isSameTarget := wrapped.target == r.RequestURI && strings.HasSuffix(wrapped.path, r.URL.Path)
+	if wrapped.name == requestName(r) || isSameTarget && r.Context().Value(runContextKey{}) == nil {
 		return wrapped
 	}
 	return nil
@@ -345,6 +369,9 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		}
 		return refusal
 	}
+	if wrapped != nil {
+		wrapped.isProtected.Store(true)
+	}
 	if replay != nil {
 		m.replay(w, r, replay)
 		return nil
@@ -361,7 +388,9 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		}
 		run.handlerEnded(wrapped)
 	}()
-	m.next.ServeHTTP(run.response, r.WithContext(context.WithValue(working, runContextKey{}, run)))
+	r = r.WithContext(context.WithValue(working, runContextKey{}, run))
+	defer removeUploads(r)
+	m.next.ServeHTTP(run.response, r)
 	run.returned = true
 	return nil
 }
@@ -370,7 +399,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 func (m *middleware) readBody(r *http.Request, copied *bodyCopy, wrapped *wrappedRequest) ([]byte, *refusal) {
 	body, err := copied.all()
 	isGone := errors.Is(err, http.ErrBodyReadAfterClose) || err == nil && isIncomplete(r, body)
-	if wrapped != nil && err == nil {
+	if wrapped != nil && wrapped.body != nil && err == nil {
 		if original, failed := wrapped.body.all(); !wrapped.body.isTooLarge() {
 			body, err, isGone = original, failed, false
 		}
@@ -476,6 +505,10 @@ func (run *keyedRun) finish(final *recorder, returned bool) {
 		run.end(run.unknown("a panic"))
 		return
 	}
+	if final.isDone {
+		run.end(run.unknown("the client got a response before the handler had begun"))
+		return
+	}
 	if !final.isBroken {
 		final.WriteHeader(http.StatusOK) // unless it has a status
 	}
@@ -549,10 +582,13 @@ func (run *keyedRun) end(call func() error) error {
 	}
 }
 
+func isSafe(method string) bool {
+	return slices.Contains([]string{"GET", "HEAD", "OPTIONS", "TRACE"}, method)
+}
+
 // keyOf returns the key of a request, or "" if it has none and needs none.
 func keyOf(r *http.Request) (string, *refusal) {
-	switch r.Method {
-	case "GET", "HEAD", "OPTIONS", "TRACE":
+	if isSafe(r.Method) {
 		return "", nil
 	}
 	given := r.Header.Values("Idempotency-Key")

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"io"
 	"log"
+	"mime/multipart"
 	"net/http"
 	"net/http/httptest"
 	"slices"
@@ -188,6 +189,58 @@ func TestARetryGetsTheErrorOfACommitEvenIfItHasTheStatusOfTheSuccess(t *testing.
 		if got.body != "<main>the commit failed</main>" || got.header.Get("Location") != "/sorry" ||
 			len(got.header["X-Layout"]) != 1 || runs.Load() != 1 {
 			t.Fatal(got, runs.Load())
+		}
+	}
+}
+
+func TestWrapServerCoversAKeyThatMiddlewareSets(t *testing.T) {
+	t.Parallel()
+	webhook := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		r.Header.Set("Idempotency-Key", r.Header.Get("Webhook-Id"))
+		next.ServeHTTP(w, r)
+	})
+	var runs atomic.Int32
+	url := serve(t, created(&runs), WrapServer, transactions(true)["late error"], webhook, protect(t))
+	deliver := func(id string) received {
+		request := newRequest(t, "POST", url, strings.NewReader("paid"), "Webhook-Id", id)
+		request.Header.Del("Idempotency-Key")
+		return send(request)
+	}
+	if first, retry := deliver("1"), deliver("1"); first.status != 500 || !retry.is("needs-reconcile") {
+		t.Fatal(first, retry)
+	}
+	if first, retry := deliver("2"), deliver("2"); first.body != "order 2" || retry.body != "order 2" {
+		t.Fatal(first, retry)
+	}
+}
+
+func TestWrapServerLeavesTheResponsesOfOtherRoutesAlone(t *testing.T) {
+	t.Parallel()
+	url := serve(t, func(w http.ResponseWriter, _ *http.Request) {
+		io.WriteString(w, "saved\n")
+		http.Error(w, "no mail was sent", 500)
+	}, WrapServer)
+	if got := post(t, url, ""); got.status != 200 || got.body != "saved\nno mail was sent\n" {
+		t.Fatal(got)
+	}
+}
+
+func TestTheTemporaryFilesOfAFormAreRemoved(t *testing.T) {
+	t.Parallel()
+	form := "--b\r\nContent-Disposition: form-data; name=\"bill\"; filename=\"a\"\r\n\r\ntext\r\n--b--\r\n"
+	for _, wrap := range []layer{WrapServer, protect(t)} {
+		var upload *multipart.FileHeader
+		request := httptest.NewRequest("POST", "/", strings.NewReader(form))
+		request.Header.Set("Idempotency-Key", "order-1")
+		request.Header.Set("Content-Type", "multipart/form-data; boundary=b")
+		wrap(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
+			check(t, r.ParseMultipartForm(0))
+			upload = r.MultipartForm.File["bill"][0]
+			w.WriteHeader(201)
+		})).ServeHTTP(httptest.NewRecorder(), request)
+		if file, err := upload.Open(); err == nil {
+			file.Close()
+			t.Error("the file still exists")
 		}
 	}
 }

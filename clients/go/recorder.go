@@ -13,6 +13,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync/atomic"
 	"time"
 )
 
@@ -34,6 +35,8 @@ type recorder struct {
 	next http.ResponseWriter
 	// ignoresClient hides a disconnect from the handler, so that it completes the response.
 	ignoresClient bool
+	// isProtected is given by WrapServer. If it is false when the response begins, nothing is recorded.
+	isProtected *atomic.Bool
 
 	status int         // 0: nothing was written
 	header http.Header // as it was when the response began
@@ -56,9 +59,17 @@ func (r *recorder) Header() http.Header { return r.next.Header() }
 // Unwrap lets http.ResponseController set deadlines.
 func (r *recorder) Unwrap() http.ResponseWriter { return r.next }
 
+// passesOn reports whether the response is only passed on. Call it when something is written.
+func (r *recorder) passesOn() bool {
+	if r.isProtected != nil && !r.isProtected.Load() {
+		r.isDone = true
+	}
+	return r.isDone
+}
+
 func (r *recorder) WriteHeader(status int) {
 	switch {
-	case r.isDone || status < 200:
+	case status < 200 || r.passesOn():
 		r.next.WriteHeader(status)
 	case r.status == 0:
 		r.status, r.header, r.began = status, r.Header().Clone(), time.Now()
@@ -80,7 +91,7 @@ func (r *recorder) WriteHeader(status int) {
 }
 
 func (r *recorder) Write(part []byte) (int, error) {
-	if r.isDone {
+	if r.passesOn() {
 		return r.next.Write(part)
 	}
 	if r.status == 0 {
@@ -112,11 +123,11 @@ func (r *recorder) Flush() { r.FlushError() }
 
 // FlushError is Flush for http.ResponseController.
 func (r *recorder) FlushError() error {
-	if !r.isDone {
+	if !r.passesOn() {
 		r.WriteHeader(http.StatusOK) // unless it has a status
 		r.goLive()
 	}
-	if err := http.NewResponseController(r.next).Flush(); !r.ignoresClient {
+	if err := http.NewResponseController(r.next).Flush(); r.isDone || !r.ignoresClient {
 		return err
 	}
 	return nil
@@ -134,7 +145,7 @@ func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 
 // CloseNotify is deprecated in net/http, but the streams of gin panic without it.
 func (r *recorder) CloseNotify() <-chan bool {
-	if notifier, ok := r.next.(http.CloseNotifier); ok && !r.ignoresClient {
+	if notifier, ok := r.next.(http.CloseNotifier); ok && (r.isProtected != nil || !r.ignoresClient) {
 		return notifier.CloseNotify()
 	}
 	return nil
