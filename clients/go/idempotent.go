@@ -107,7 +107,7 @@ func (OnDeath) forIdempotent()      {}
 //     allows. Then they get 409 with Retry-After.
 //   - A different request with the same key gets 422, unless the stored response is a 4xx.
 //   - The handler runs to its end even if the client disconnects: its context does not end with the
-//     connection. [EffectKey] returns the key for a payment provider.
+//     connection, but keeps its deadline. [EffectKey] returns the key for a payment provider.
 //   - After 408, a status of 500 or more, a panic, an incomplete response, a hijacked connection or
 //     the death of the process, the work may have been done. A retry gets 409 until a person decides
 //     (`tenure once reconcile`). With Retry, the handler runs again instead, perhaps for the second
@@ -377,6 +377,11 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		return nil
 	}
 
+	if deadline, ok := waiting.Deadline(); ok { // it is the application's, not the client's
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithDeadline(ctx, deadline)
+		defer cancel()
+	}
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
 	run := &keyedRun{attempt: a, stopBeat: a.beat(stop), name: requestName(r), note: note(r),

@@ -4,6 +4,7 @@ import (
 	"bufio"
 	"bytes"
 	"compress/gzip"
+	"context"
 	"fmt"
 	"io"
 	"log"
@@ -312,6 +313,23 @@ func TestTheOutcomeIsUnknownAfterATimeoutOfOuterMiddleware(t *testing.T) {
 	close(timedOut)
 	if retry := post(t, url, "", "X-Retry", "yes"); first.status != 503 || !retry.is("needs-reconcile") {
 		t.Fatal(first, retry)
+	}
+}
+
+func TestAHandlerKeepsTheDeadlineOfOuterMiddleware(t *testing.T) {
+	t.Parallel()
+	deadline := time.Now().Add(time.Hour)
+	limits := around(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
+		ctx, cancel := context.WithDeadline(r.Context(), deadline)
+		defer cancel()
+		next.ServeHTTP(w, r.WithContext(ctx))
+	})
+	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		got, _ := r.Context().Deadline()
+		fmt.Fprint(w, got.Equal(deadline))
+	}, limits, protect(t))
+	if got := post(t, url, ""); got.body != "true" {
+		t.Fatal(got)
 	}
 }
 
