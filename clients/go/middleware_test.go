@@ -404,6 +404,22 @@ func TestAStreamArrivesWhileItIsWrittenAndIsReplayedWhole(t *testing.T) {
 	}
 }
 
+func TestTheTypeOfAPageIsDetectedAsWithoutTheMiddleware(t *testing.T) {
+	t.Parallel()
+	url := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		// Templates write in parts, and often begin with a line break.
+		if io.WriteString(w, "\n"); r.URL.Path == "/plain" {
+			w.(http.Flusher).Flush()
+		}
+		io.WriteString(w, "<html>thank you")
+	}, WrapServer, protect(t))
+	for _, kind := range []string{"html", "html", "plain", "plain"} {
+		if got := post(t, url+"/"+kind, ""); !strings.HasPrefix(got.header.Get("Content-Type"), "text/"+kind) {
+			t.Error(kind, got)
+		}
+	}
+}
+
 type gzipWriter struct {
 	http.ResponseWriter
 	compressed *gzip.Writer

@@ -94,14 +94,7 @@ func (r *recorder) Write(part []byte) (int, error) {
 	if r.passesOn() {
 		return r.next.Write(part)
 	}
-	if r.status == 0 {
-		// net/http would detect the type too, but from other first bytes in a replay.
-		header := r.Header()
-		if _, hasType := header["Content-Type"]; !hasType && header.Get("Content-Encoding") == "" {
-			header.Set("Content-Type", http.DetectContentType(part))
-		}
-		r.WriteHeader(http.StatusOK)
-	}
+	r.WriteHeader(http.StatusOK) // unless it has a status
 	r.size += len(part)
 	r.digest.Write(part)
 	if r.size > resultMax || time.Since(r.began) > responseHoldMax {
@@ -125,6 +118,11 @@ func (r *recorder) Flush() { r.FlushError() }
 func (r *recorder) FlushError() error {
 	if !r.passesOn() {
 		r.WriteHeader(http.StatusOK) // unless it has a status
+		// net/http would detect the type too, but from more bytes in a replay.
+		_, hasType := r.header["Content-Type"]
+		if !r.isLive && !hasType && len(r.body) > 0 && r.header.Get("Content-Encoding") == "" {
+			r.header.Set("Content-Type", http.DetectContentType(r.body))
+		}
 		r.goLive()
 	}
 	if err := http.NewResponseController(r.next).Flush(); r.isDone || !r.ignoresClient {
