@@ -256,7 +256,7 @@ func haveSameEncoding(a, b http.Header) bool {
 
 // requestName distinguishes a request from others that a handler makes with the same context.
 func requestName(r *http.Request) string {
-	return r.RequestURI + " " + r.Header.Get("Idempotency-Key")
+	return r.RequestURI + " " + strings.Join(keyHeader(r), ",")
 }
 
 func wrappedOf(r *http.Request) *wrappedRequest {
@@ -591,12 +591,19 @@ func isSafe(method string) bool {
 	return slices.Contains([]string{"GET", "HEAD", "OPTIONS", "TRACE"}, method)
 }
 
+func keyHeader(r *http.Request) []string {
+	if given := r.Header.Values("Idempotency-Key"); len(given) > 0 {
+		return given
+	}
+	return r.Header.Values("X-Idempotency-Key")
+}
+
 // keyOf returns the key of a request, or "" if it has none and needs none.
 func keyOf(r *http.Request) (string, *refusal) {
 	if isSafe(r.Method) {
 		return "", nil
 	}
-	given := r.Header.Values("Idempotency-Key")
+	given := keyHeader(r)
 	if len(given) == 0 {
 		if r.Method == "POST" || r.Method == "PATCH" {
 			return "", refuse(400, "key-missing", "new-key",

@@ -602,3 +602,19 @@ func TestEveryAttemptGetsTheSameEffectKeyEvenBehindTwoMiddlewares(t *testing.T) 
 		t.Fatal(first, retry, other)
 	}
 }
+
+func TestAKeyCanHaveTheOlderHeader(t *testing.T) {
+	t.Parallel()
+	var runs atomic.Int32
+	url := serve(t, created(&runs), protect(t))
+	for _, method := range []string{"PUT", "PUT", "POST", "POST"} {
+		request := newRequest(t, method, url, nil, "X-Idempotency-Key", "order-1")
+		request.Header.Del("Idempotency-Key")
+		if got := send(request); got.status != 201 {
+			t.Error(method, got)
+		}
+	}
+	if runs.Load() != 2 {
+		t.Fatal(runs.Load())
+	}
+}
