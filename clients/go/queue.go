@@ -13,7 +13,8 @@ func Delay(delay time.Duration) JobOption {
 	return func(job Fields) { job["delay_ms"] = max(delay.Milliseconds(), 0) }
 }
 
-// Unique adds no second job with the same key until the first one is done.
+// Unique adds no second job with the same key until the first one is done. As in Once, a key
+// that looks like a mistake is refused with ErrInvalid.
 func Unique(key string) JobOption { return func(job Fields) { job["dedup_key"] = key } }
 
 // Group runs the jobs of a group one after the other, in order.
@@ -30,6 +31,11 @@ func (c *Client) Enqueue(
 	job := Fields{}.set("payload", payload)
 	for _, option := range options {
 		option(job)
+	}
+	if key, ok := job["dedup_key"]; ok {
+		if _, err := KeyText(key); err != nil {
+			return "", err
+		}
 	}
 	var reply struct{ Jobs []struct{ ID string } }
 	err = c.Change(ctx, "queues:enqueue", Fields{"queue": queue, "jobs": []Fields{job}}, &reply)

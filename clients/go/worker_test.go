@@ -345,3 +345,12 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 		t.Fatal(attempt, "attempts")
 	}
 }
+
+func TestTheKeyOfAJobIsRefusedIfItLooksLikeAMistake(t *testing.T) {
+	t.Parallel()
+	for _, key := range []string{"", "welcome-<nil>", "welcome-0xc000012345"} {
+		if _, err := connect(t).Enqueue(t.Context(), t.Name(), nil, Unique(key)); !errors.Is(err, ErrInvalid) {
+			t.Errorf("%q: %v", key, err)
+		}
+	}
+}
