@@ -116,8 +116,8 @@ interface RequestState {
 
 const states = new WeakMap<IncomingMessage, RequestState>();
 
-/** Fastify wraps the objects of Node.js. */
-const rawOf = (wrapper: any) => wrapper.raw ?? wrapper;
+/** Fastify wraps the streams of Node.js. Express applications may have a `raw` of their own. */
+const rawOf = (wrapper: any) => (typeof wrapper.pipe === "function" ? wrapper : (wrapper.raw ?? wrapper));
 
 function stateOf(request: unknown): RequestState {
   const state = states.get(rawOf(request)) ?? { commits: [] };
@@ -219,7 +219,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
 
 /** Whether the middleware was added to the route of this request, rather than to many routes. */
 function isOnRoute(middleware: unknown, request: any, next: unknown): boolean {
-  if (request.raw) {
+  if (rawOf(request) !== request) {
     // Fastify has no public way to list the hooks that `addHook` has added.
     const symbol = Object.getOwnPropertySymbols(request.server).find((it) => it.description === "fastify.hooks");
     const isShared = !symbol || Object.values(request.server[symbol]).flat().includes(middleware);

@@ -459,6 +459,12 @@ for (const [name, express] of Object.entries(EXPRESS)) {
       }
     });
 
+    test("an application may keep the body in `request.raw`", async () => {
+      const parser = express.json({ verify: (request, _, raw) => void Object.assign(request, { raw }) });
+      const url = await listen(express().post("/login", parser, idempotent(), created));
+      assert.deepEqual(await summaries(`${url}/login`), ["201", "201 replayed"]);
+    });
+
     test("logins always run, unless the middleware is on their own route", async () => {
       const app = express()
         .post("/marked/login", idempotent(), created)
