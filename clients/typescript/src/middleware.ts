@@ -13,7 +13,7 @@
 import { randomUUID } from "node:crypto";
 import { type IncomingMessage, type ServerResponse, STATUS_CODES } from "node:http";
 import { basename } from "node:path";
-import { inspect } from "node:util";
+import { inspect, types } from "node:util";
 
 import { Attempt, begin } from "./attempt.js";
 import type { Calls } from "./calls.js";
@@ -174,6 +174,8 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const target = targetOf(request, message);
     const path = target.split("?")[0] ?? "";
     const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isOnRoute(middleware, request, next));
+    // A promise would count as true, and no request would be protected.
+    if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
     const name = isIgnored ? undefined : nameOf(request, message, path, options);
     if (name === undefined) {
       state.effectKey ??= randomUUID();

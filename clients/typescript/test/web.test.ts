@@ -769,6 +769,7 @@ describe("node:http", { concurrency: true }, () => {
       [500, client.idempotent({ caller: () => ({ id: 1 }) as any })],
       [500, client.idempotent({ caller: async () => "ann" } as any)],
       [500, client.idempotent({ caller: (request) => request.user.id })],
+      [500, client.idempotent({ caller: () => "ann", ignoreKey: async () => false } as any)],
     ];
     for (const [status, middleware] of wrong) {
       const run = () => assert.fail("it ran");
