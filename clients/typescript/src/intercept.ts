@@ -132,6 +132,8 @@ function observeBody(message: IncomingMessage, maxBody: number): () => Promise<B
 
 /** Reads a body that nothing has read yet, and puts it back. */
 async function peek(message: IncomingMessage, maxBody: number): Promise<Buffer> {
+  // Reading would end the stream, and there would be nothing to put back.
+  if (declaredLength(message) === 0) return Buffer.alloc(0);
   // Injected requests have no `complete`, and after the `end` event it is too late to put it back.
   const isComplete = () => message.complete || (message as any)._readableState.ended;
   const parts: Buffer[] = [];

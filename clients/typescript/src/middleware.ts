@@ -190,7 +190,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const print = fingerprint(message.method ?? "", target, message.headers, body);
     const attempt = await begin(calls, { scope, key }, { ...settings, fingerprint: print, note }, waitMs);
     if (!(attempt instanceof Attempt)) return replayOf(message, attempt);
-    if (!message.socket || message.socket.destroyed || message.socket.readable === false || response.writableEnded) {
+    if (!message.socket || message.socket.destroyed || message.socket.readableEnded || response.writableEnded) {
       // The client has disconnected, or a timeout has responded, before the route could run.
       await attempt.fail("nothing_ran");
       throw new BodyIncompleteError();

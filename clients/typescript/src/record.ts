@@ -8,7 +8,6 @@
 
 import { createHash } from "node:crypto";
 import type { IncomingMessage, OutgoingHttpHeaders, ServerResponse } from "node:http";
-import type { Socket } from "node:net";
 import { inspect } from "node:util";
 
 import { type Attempt, BODY_BYTES_MAX } from "./attempt.js";
@@ -52,6 +51,7 @@ export function warn(message: string): void {
 
 export function record(message: IncomingMessage, response: ServerResponse, attempt: Attempt, options: RecordOptions) {
   const socket = message.socket;
+  const { destroy } = socket;
   const interceptor = interceptorOf(response);
   const { original } = interceptor;
   const hash = createHash("sha256");
@@ -73,7 +73,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   const watchIdle = () => (idleTimer ??= setTimeout(markUnknown, options.idleMs).unref());
   const stopIntercepting = () => {
     interceptor.overrides = {};
-    socket.off("close", onSocketClose);
+    socket.off?.("close", onSocketClose);
     clearTimeout(runTimer);
   };
 
@@ -132,7 +132,6 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     delayed = [];
     // Express destroys the socket if a route throws after it has responded. Without this
     // middleware, the response would be on its way by then.
-    const { destroy } = socket;
     socket.destroy = (error) => {
       if (error || !socket.writable || !delayed) return destroy.call(socket, error);
       delayed.push(() => setImmediate(() => socket.destroy()));
@@ -149,7 +148,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     const calls = delayed;
     if (!calls) return;
     delayed = undefined;
-    delete (socket as Partial<Socket>).destroy;
+    socket.destroy = destroy;
     if (isOurs) calls.forEach((call) => call());
     else abort();
   };
@@ -185,7 +184,8 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     report("writableNeedDrain", false);
     response.emit("drain");
   };
-  socket.prependListener("close", onSocketClose);
+  // Serverless adapters have a plain object instead of a socket.
+  socket.prependListener?.("close", onSocketClose);
   response.once("finish", () => {
     // Code that calls the methods of the prototype can end a response without us.
     if (!isComplete) markUnknown();

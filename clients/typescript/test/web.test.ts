@@ -8,7 +8,7 @@ import { createRequire } from "node:module";
 import net, { type AddressInfo } from "node:net";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
-import { Readable } from "node:stream";
+import { PassThrough, Readable } from "node:stream";
 import { buffer } from "node:stream/consumers";
 import { pipeline } from "node:stream/promises";
 import { after, describe, test } from "node:test";
@@ -456,6 +456,27 @@ for (const [name, express] of Object.entries(EXPRESS)) {
       for (const [at, [type, first, other]] of cases.entries()) {
         const got = await summaries(`${url}/${at}`, [first, first, other], { "content-type": type });
         assert.deepEqual(got, ["201", "201 replayed", "422 mismatch"], first);
+      }
+    });
+
+    test("requests of a serverless adapter, which have no real socket", async () => {
+      const app = express().post("/:case", idempotent(), express.text(), created);
+      const invoke = async (url: string, body: string, readable: boolean) => {
+        const request = new http.IncomingMessage({ readable, destroy() {} } as any);
+        const headers = { user: "ann", "idempotency-key": "k", "content-type": "text/plain" };
+        Object.assign(request, { method: "POST", url, complete: true });
+        request.headers = { ...headers, "content-length": `${body.length}` };
+        request._read = () => void [body, null].forEach((part) => request.push(part));
+        const response = new http.ServerResponse(request);
+        response.assignSocket(new PassThrough() as any);
+        app(request, response);
+        await soon("a response", once(response, "finish"));
+        return [response.statusCode, response.getHeader("idempotent-replayed")];
+      };
+      for (const [at, [body, readable]] of ([["text", true], ["text", false], ["", true]] as const).entries()) {
+        for (const replayed of [undefined, "true"]) {
+          assert.deepEqual(await invoke(`/${at}`, body, readable), [201, replayed], `${at}`);
+        }
       }
     });
 
