@@ -6,7 +6,7 @@
 
 import { Attempt, begin, type Replay } from "./attempt.js";
 import type { Calls } from "./calls.js";
-import { type Duration, millisOr, type Wait, waitMillis } from "./duration.js";
+import { type Duration, millisOr, retentionMillis, type Wait, waitMillis } from "./duration.js";
 import { FailedError, named, NotRetainedError, UnknownError, warn } from "./errors.js";
 import { type IdempotencyKey, keyText } from "./once-keys.js";
 import { bodyOf, decode, encode } from "./results.js";
@@ -51,8 +51,6 @@ export interface Once<T> {
 }
 
 const TTL_MS = 15_000;
-/** A hundred years, the longest time that servers accept. */
-const FOREVER_MS = 3_155_760_000_000;
 
 export async function once<T>(
   calls: Calls,
@@ -63,7 +61,7 @@ export async function once<T>(
   const { retention, signal } = options;
   const settings = {
     attempt_ttl_ms: millisOr(options.ttl, "ttl", TTL_MS),
-    retention_ms: retention === Infinity ? FOREVER_MS : millisOr(retention as Duration, "retention"),
+    retention_ms: retentionMillis(retention, "retention"),
     on_death: (options.onDeath ?? "ask").toUpperCase(),
     note: `${PROCESS.host}/${PROCESS.pid}`,
   };
