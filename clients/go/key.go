@@ -45,6 +45,9 @@ func keyText(key reflect.Value) (string, error) {
 		if found := emptyField.FindStringSubmatch(text); found != nil {
 			return "", fmt.Errorf("the key's field %q %w", strings.TrimSpace(found[1]), errEmptyValue)
 		}
+		if cutShort.MatchString(text) {
+			return "", fmt.Errorf("the key %q ends where a value should follow: is a variable not set?", text)
+		}
 		return text, nil
 	}
 	var fields []string
@@ -97,6 +100,8 @@ var (
 	keyWords   = regexp.MustCompile(`[A-Za-z0-9\x{80}-\x{10ffff}]+`)
 	keyAddress = regexp.MustCompile(`^0x[0-9a-fA-F]{10,12}$`)
 	emptyField = regexp.MustCompile(`(?:^|,)([a-z_. -]*)=\s*(?:,|$)`)
+	// Random ids can also end with "-", but they have capitals or digits.
+	cutShort = regexp.MustCompile(`^[-a-z_:/.]*[-:]$`)
 
 	keyMistakes = []struct {
 		pattern *regexp.Regexp

@@ -26,6 +26,8 @@ const FRAGMENTS: [RegExp, string][] = [
   [/\{[^{}:]*, [^{}:]*\}/, "the order of a set varies. Sort and join its items"],
 ];
 const EMPTY_FIELD = /(?:^|,)([a-z_. -]*)=\s*(?:,|$)/;
+/** Random ids can also end with `-`, but they have capitals or digits. */
+const CUT_SHORT = /^[-a-z_:/.]*[-:]$/;
 /** The parts of a transaction whose `key` names work. */
 const KEYED = ["record", "not_done", "idempotency_begin"];
 
@@ -44,6 +46,7 @@ export function idText(key: unknown): string {
   const text = textOf(key, "it");
   const name = EMPTY_FIELD.exec(text)?.[1];
   if (name !== undefined) throw new InvalidError(`key: \`${name.trim()}\` is empty. Is a variable not set?`);
+  if (CUT_SHORT.test(text)) throw new InvalidError(`key: a value should follow \`${text}\`. Is a variable not set?`);
   return text;
 }
 

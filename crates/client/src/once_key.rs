@@ -29,6 +29,11 @@ fn mistake_in(key: &str) -> Option<String> {
     if let Some((name, _)) = fields.find(|(name, value)| value.trim().is_empty() && is_name(name)) {
         return Some(format!("the field `{}` of the key has no value: is a variable not set?", name.trim()));
     }
+    // Random ids can also end with `-`, but they have capitals or digits.
+    let is_plain = |start: &str| start.chars().all(|c| c.is_ascii_lowercase() || "-_:/.".contains(c));
+    if key.strip_suffix(['-', ':']).is_some_and(is_plain) {
+        return Some(format!("the key `{key}` ends where a value should follow: is a variable not set?"));
+    }
     let refuse = |what: &str, advice: &str| Some(format!("the key `{key}` contains {what}: {advice}"));
     let contains = |parts: &[&'static str]| parts.iter().copied().find(|part| key.contains(part));
     let words: Vec<&str> =

@@ -33,6 +33,8 @@ _FRAGMENTS = [
     (re.compile(r"\{[^{}:]*, [^{}:]*\}"), "the order of a set varies. Sort and join its items"),
 ]
 _EMPTY_FIELD = re.compile(r"(?:^|,)([a-z_. -]*)=\s*(?:,|$)")
+# Random ids can also end with `-`, but they have capitals or digits.
+_CUT_SHORT = re.compile(r"[-a-z_:/.]*[-:]")
 # The parts of a transaction whose `key` names work.
 _KEYED = ("record", "not_done", "idempotency_begin")
 
@@ -56,6 +58,8 @@ def id_text(key: Id) -> str:
     empty = _EMPTY_FIELD.search(text)
     if empty:
         raise Invalid(f"the field `{empty[1].strip()}` of the key is empty: is a variable not set?")
+    if _CUT_SHORT.fullmatch(text):
+        raise Invalid(f"the key `{text}` ends where a value should follow: is a variable not set?")
     return text
 
 
