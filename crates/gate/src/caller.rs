@@ -104,7 +104,8 @@ impl Caller {
             Some(config::Caller::Check(_)) | None => {}
         }
         let has_key = |name: &HeaderName| matches!(&route.key, KeyLocation::Header(key) if key == name);
-        let mut names: Vec<&HeaderName> = headers.keys().filter(|name| is_credential(name) && !has_key(name)).collect();
+        let counts = |name: &HeaderName| is_credential(name) && !has_key(name) && !is_missing(&joined(headers, name));
+        let mut names: Vec<&HeaderName> = headers.keys().filter(|name| counts(name)).collect();
         names.sort_unstable_by_key(|name| name.as_str());
         let mut credentials = in_query.as_bytes().to_vec();
         for name in names {
@@ -113,7 +114,7 @@ impl Caller {
             credentials.push(b'\n');
         }
         let authorization = joined(headers, &AUTHORIZATION);
-        if authorization.is_empty() {
+        if is_missing(&authorization) {
             credentials.extend_from_slice(cookies(headers, |name| has_word(name, &COOKIE_WORDS)).as_bytes());
             let name = credentials.is_empty().then(|| GUEST.to_owned());
             return Self::new(name, &credentials);
@@ -142,6 +143,14 @@ pub(crate) fn split_query(query: &str, left_out: &[String]) -> (String, String) 
         }
     }
     (counted.join("&"), credentials.join("&"))
+}
+
+/// True for the credentials of a page whose user is not logged in, such as `Bearer undefined`. All
+/// guests send the same ones.
+fn is_missing(value: &[u8]) -> bool {
+    let text = String::from_utf8_lossy(value).to_ascii_lowercase();
+    let token = text.strip_prefix("bearer").or_else(|| text.strip_prefix("token")).unwrap_or(&text);
+    ["", "undefined", "null", "none", "[object object]"].contains(&token.trim())
 }
 
 /// True if a header has credentials.

@@ -455,6 +455,9 @@ fn the_key_of_a_guest_must_be_random_wherever_it_is() {
     for key in ["17", "abc123", "1234            ", "None", "[object Object]", "{{ booking_token }}"] {
         assert_eq!(everywhere(key), ["400 key-malformed"; 4], "{key}");
     }
+    for login in ["Authorization: Bearer undefined", "Authorization: Bearer", "X-Api-Key: null"] {
+        assert_eq!(post("/header", &format!("{login}\r\nX-Booking: 17"), ""), "400 key-malformed", "{login}");
+    }
     assert_eq!([json("/field", "0"), json("/field", "1798357000000")], ["400 key-malformed"; 2]);
     assert_eq!([json("/hook", "\"undefined\""), json("/hook", "\"null\"")], ["400 key-malformed"; 2]);
     assert_eq!(app.runs(), 0);
