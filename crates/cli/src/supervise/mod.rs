@@ -151,8 +151,8 @@ pub(crate) enum Leftovers {
     End,
     /// This program waits for those in the command's group, as flock(1) does. Others continue.
     Await,
-    /// For work that is recorded as done. After a success, this program waits for those in the
-    /// command's group, and for those that write to tapped output, because a closed pipe would kill
+    /// For work that is recorded as done. After a success, this program waits for the processes in
+    /// its session, and for all that write to tapped output, because a closed pipe would kill
     /// them. Others continue. After a failure, all are ended.
     Finish,
     /// They continue.
@@ -859,16 +859,21 @@ impl Warden<'_> {
         self.group.is_some_and(|group| test_kill_process_group(group).is_ok())
     }
 
-    /// Whether the standard output or error of a leftover process leads to a tap. The end of the
-    /// pipe cannot show this, because the keeper has it open too.
-    fn has_tapped_writer(&self) -> bool {
+    /// Whether a leftover process is not a daemon: it is still in our session, as under timeout(1),
+    /// or its standard output or error leads to a tap. The end of the pipe cannot show the latter,
+    /// because the keeper has it open too.
+    fn has_attached_process(&self) -> bool {
         let target = |process: Pid, descriptor: usize| {
             fs::read_link(format!("/proc/{}/fd/{descriptor}", process.as_raw_pid())).ok()
         };
         let keeper = Pid::from_child(&self.keeper);
         let pipes: Vec<_> = self.tapped.iter().filter_map(|&descriptor| target(keeper, descriptor)).collect();
-        let mut outputs = below(keeper, &[]).into_iter().flat_map(|process| [target(process, 1), target(process, 2)]);
-        outputs.any(|output| output.is_some_and(|output| pipes.contains(&output)))
+        let session = |process| relatives_of(process).map(|relatives| relatives.session);
+        let ours = session(keeper);
+        below(keeper, &[]).into_iter().any(|process| {
+            let mut outputs = [1, 2].into_iter().filter_map(|descriptor| target(process, descriptor));
+            ours.is_some() && session(process) == ours || outputs.any(|output| pipes.contains(&output))
+        })
     }
 
     /// Whether the lease is no longer needed.
@@ -882,7 +887,7 @@ impl Warden<'_> {
                 self.terminate_leftovers(EVERYTHING, GRACE);
                 return false;
             }
-            Leftovers::Finish if self.is_group_alive() || self.has_tapped_writer() => {
+            Leftovers::Finish if self.is_group_alive() || self.has_attached_process() => {
                 let waited = BootTime::now().since(*self.finishing.get_or_insert_with(BootTime::now));
                 if waited >= REPORT_WAIT_AFTER && !std::mem::replace(&mut self.wait_is_reported, true) {
                     tell("the command has ended; waiting for the processes that it left in the background".to_owned());

@@ -531,6 +531,19 @@ fn work_in_the_background_is_finished_before_a_success_is_recorded() {
 }
 
 #[test]
+fn work_in_the_background_is_awaited_even_in_its_own_process_group() {
+    const SCRIPT: &str = "
+        timeout 600 sh -c 'echo x > began; until [ -e go ]; do sleep 0.05; done' > /dev/null 2>&1 &
+        until [ -e began ]; do sleep 0.05; done";
+    let server = with_pool();
+    for (words, run, _supervisor) in start_background_work(&server, SCRIPT) {
+        assert!(!is_recorded(&server.address, words), "{words:?}");
+        run.write("go");
+        wait_for("the record", || is_recorded(&server.address, words));
+    }
+}
+
+#[test]
 fn work_in_the_background_that_is_interrupted_is_not_recorded_as_done() {
     for signal in [Signal::INT, Signal::HUP] {
         let server = with_pool();
