@@ -63,8 +63,8 @@ With the third line in the crontab of every machine, only one of them runs the r
 Exit code: the command's own, now or the first time; 128 + the signal that ended it; 14 another \
 run is doing it; 15 the key was used for another command; 16 the last attempt died, and someone \
 must decide (`tenure once reconcile`); 12 the attempt was replaced while the command ran; 76 its \
-lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 there \
-is no record to show; 69 no server; 64 invalid \
+lease has expired; 21 it is done, but its output is not stored (no error with --quiet); 19 the \
+key has no record; 69 no server; 64 invalid \
 arguments; 126, 127 the command cannot be started.
 
 The command finds in its environment TENURE_KEY, TENURE_ONCE_TOKEN, TENURE_ONCE_ISSUER, \
@@ -172,7 +172,7 @@ enum Action {
         /// Why, for the audit log
         #[arg(long, default_value = "", hide_default_value = true, value_name = "TEXT")]
         reason: String,
-        /// Only if this is the newest attempt
+        /// Only if this is the newest attempt; required while it is running
         #[arg(long, value_name = "N")]
         token: Option<u64>,
     },
@@ -276,6 +276,14 @@ pub(crate) async fn run(common: &Common, mut args: OnceArgs) -> Done {
         }
         Action::Delete { key, scope, reason, token } => {
             let (name, scope) = (key.clone(), scope.scope);
+            if token.is_none()
+                && let Some(record) = optional(client.idempotent(scope.clone()).get(&key).await)?
+                && record.state == "running"
+            {
+                let why = format!("`{key}` is running, and without its record a second run could overlap it");
+                let hint = format!("wait for its end, or add --token {}", record.attempt);
+                return Err(Failure::new(exit::IN_FLIGHT, why).hint(hint));
+            }
             let request = v1::IdempotencyDeleteRequest { scope, key, attempt: token, reason, ..Default::default() };
             let was_there = client.change(request).await?.deleted;
             show::<v1::IdempotencyDeleteReply>(name, || deleted(was_there))
@@ -360,7 +368,7 @@ fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
     Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
 }
 
-/// Ends a run that got no attempt. A missing output is no error if the caller does not need it, and
+/// Ends a run that got no attempt. A missing output is not an error if the caller does not need it, and
 /// never hides that the work failed.
 fn refused(error: Error, key: &str, scope: &str, needs_output: bool) -> Done {
     if let Some((status, failed)) = stored_without_output(&error) {
@@ -370,7 +378,7 @@ fn refused(error: Error, key: &str, scope: &str, needs_output: bool) -> Done {
             (true, true) => {
                 Err(Failure::new(code, format!("`{key}` has run and failed, and its output is not stored")))
             }
-            (true, false) => Err(Failure::from(error).hint("with --quiet, this is no error")),
+            (true, false) => Err(Failure::from(error).hint("with --quiet, this is not an error")),
         };
     }
     let is_undecided = error.code() == Some(Code::NeedsReconcile);

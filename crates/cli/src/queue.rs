@@ -104,7 +104,12 @@ pub(crate) enum QueueCommand {
         state: Vec<String>,
     },
     /// Delete a queue with its settings and all its jobs
-    Delete { queue: String },
+    Delete {
+        queue: String,
+        /// Delete it even if jobs are running
+        #[arg(long)]
+        force: bool,
+    },
 }
 
 #[derive(Debug, Args)]
@@ -202,10 +207,10 @@ pub(crate) struct ConfigureArgs {
     /// How long records of done jobs are kept
     #[arg(long, value_name = "DURATION", value_parser = duration_ms, add = ZeroIsAValue)]
     retention: Option<u64>,
-    /// At most this many unfinished jobs; 0 is no limit
+    /// At most this many unfinished jobs; 0 means no limit
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     jobs_max: Option<u64>,
-    /// Parallel deliveries of the whole queue; 0 is no limit
+    /// Parallel deliveries of the whole queue; 0 means no limit
     #[arg(long, value_name = "N", add = ZeroIsAValue)]
     in_flight: Option<u64>,
     /// Deliver nothing
@@ -280,7 +285,7 @@ pub(crate) async fn run(common: &Common, command: QueueCommand) -> Done {
             let purged = purge(&client, &queue, state, false).await?;
             show::<v1::SweepReply>(queue, || out!("purged {}, skipped {}", purged.count, purged.skipped))
         }
-        QueueCommand::Delete { queue } => delete(&client, &queue).await,
+        QueueCommand::Delete { queue, force } => delete(&client, &queue, force).await,
         QueueCommand::Redrive { queue, jobs: ids, contains, group, to, rate } => {
             let (name, mut skipped) = (queue.clone(), 0);
             let mut request = v1::RedriveRequest { queue, ids, contains, group, to, rate, ..Default::default() };
@@ -306,7 +311,7 @@ pub(crate) async fn read(client: &Client, name: &str) -> Result<v1::Queue, tenur
 }
 
 async fn set_paused(client: &Client, name: &str, paused: bool) -> Done {
-    // Otherwise, a typing error would create a queue, and leave the real one as it is.
+    // Otherwise, a typing error would create a queue, and leave the real one unchanged.
     read(client, name).await?;
     let settings = Some(v1::QueueSettings { paused: Some(paused), ..Default::default() });
     client.change(v1::QueueConfigureRequest { queue: name.to_owned(), settings, ..Default::default() }).await?;
@@ -330,9 +335,13 @@ async fn purge(client: &Client, name: &str, states: Vec<String>, remove: bool) -
     }
 }
 
-async fn delete(client: &Client, name: &str) -> Done {
-    if optional(read(client, name).await)?.is_none() {
+async fn delete(client: &Client, name: &str, force: bool) -> Done {
+    let Some(queue) = optional(read(client, name).await)? else {
         return show::<v1::SweepReply>(name, || deleted(false));
+    };
+    if queue.leased > 0 && !force {
+        let failure = Failure::new(exit::CONFLICT, format!("queue `{name}` stays, because it has running jobs"));
+        return Err(failure.hint("stop its workers first, or add --force"));
     }
     let purged = purge(client, name, job::STATES.map(str::to_owned).into(), true).await?;
     if purged.skipped > 0 {

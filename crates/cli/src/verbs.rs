@@ -1,6 +1,6 @@
 //! Verbs: the same aliases for every kind of object, and hints for wrong guesses.
 //!
-//! People guess commands, and copy what a hint says. So a hint stays with the kind of object that
+//! People guess commands, and copy the hints. So a hint stays with the kind of object that
 //! the line names: `tenure schedule drop x` must never lead to `tenure del x`, which deletes a key.
 //!
 //! Some commands take a name where others take a verb, as in `tenure lock NAME COMMAND`. There, a
@@ -40,8 +40,11 @@ const OTHER_VERBS: &str = "abort acquire begin campaign cancel claim clear commi
     expire extend fail finish help hold kill mark mark-done observe pause proclaim purge put reconcile refresh renew \
     reset resize resume retry revoke run set settle start stop take try wait watch";
 
+/// Verbs that are also programs, which do no useful work without arguments.
+const USELESS_ALONE: &str = "clear free info kill reset rm view watch";
+
 /// Guesses that need an explanation: the command (empty for `tenure` itself), the words, the hint.
-const HINTS: [(&str, &str, &str); 27] = [
+const HINTS: [(&str, &str, &str); 29] = [
     ("", "backup dump", "`tenure snapshot save FILE` saves a backup"),
     ("", "recover", "`tenure restore` creates a data folder from a backup"),
     ("", "unlock release", "a lock is released when its command ends; `tenure lock release NAME` takes it away"),
@@ -63,6 +66,8 @@ const HINTS: [(&str, &str, &str); 27] = [
     ("", "cron", "`tenure schedule --help` shows how to add jobs at certain times"),
     ("", "instance instances", "`tenure service get SERVICE --all` lists the instances of a service"),
     ("", "reservation reservations hold holds", "`tenure reserve get POOL` lists the holds of a pool"),
+    ("counter", "create new make", "`tenure counter add NAME` creates a counter when it first adds to it"),
+    ("job", "release unlock free steal", "a job returns when its visibility ends; `tenure job retry` is for dead jobs"),
     ("queue", "cancel retry job", "`tenure job --help` lists the commands for a single job"),
     ("queue", "dead failed", "`tenure queue jobs QUEUE --state dead` lists the jobs that failed for good"),
     ("sequence", "delete del rm remove reset set", "a sequence only moves forward, so it never repeats a number"),
@@ -147,11 +152,12 @@ pub(crate) fn as_a_name(command: &str, word: &str) -> String {
 /// Fails if a verb would be taken for a name or a program, or a kind of object for a key. `cli`
 /// only needs the commands that the line names.
 pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> Result<(), Failure> {
-    let Some((name, matches)) = matches.subcommand().filter(|(_, inner)| inner.subcommand().is_none()) else {
-        return Ok(());
-    };
+    let Some((name, matches)) = matches.subcommand() else { return Ok(()) };
     let command = cli.find_subcommand(name).expect("its arguments were just read");
-    let values = command.get_positionals().filter_map(|arg| matches.get_raw(arg.get_id().as_str())).flatten();
+    let verb = matches.subcommand_name().and_then(|verb| command.find_subcommand(verb));
+    let matches = matches.subcommand().map_or(matches, |(_, inner)| inner);
+    let positionals = verb.unwrap_or(command).get_positionals();
+    let values = positionals.filter_map(|arg| matches.get_raw(arg.get_id().as_str())).flatten();
     let values: Vec<_> = values.map(|value| value.to_string_lossy()).collect();
     let escaped = all.iter().skip_while(|word| *word != "--").skip(1).count();
     // The arguments before `--`.
@@ -159,9 +165,10 @@ pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> R
     let (Some(first), line) = (plain.first(), Line::new(all)) else { return Ok(()) };
 
     // `tenure delete queue reports` would delete all keys from "queue" to "reports".
-    if ["get", "del", "watch"].contains(&name) && values.len() == 2 {
-        let whole = crate::command_line();
-        let Some(kind) = kind_named(&whole, first) else { return Ok(()) };
+    if ["get", "del", "watch"].contains(&name)
+        && values.len() == 2
+        && let Some(kind) = kind_named(&crate::command_line(), first)
+    {
         let is_verb = |word: &&String| cli.find_subcommand(word).is_some_and(|it| it.get_name() == name);
         let verb = line.0.iter().find(is_verb).map_or(name, String::as_str);
         let range = format!("for the range of keys, put the flags first, then `--`: `tenure {verb} -- {first} ...`");
@@ -169,9 +176,29 @@ pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> R
             .hint(format!("{}\nhint: {range}", line.hint([verb, first], kind, verb))));
     }
 
+    // Elsewhere, `rm a b` deletes these two and not everything between them.
+    let deletes_keys =
+        name == "del" || name == "kv" && verb.is_some_and(|verb| ["del", "delete"].contains(&verb.get_name()));
+    if let (true, [_, end]) = (deletes_keys, &values[..]) {
+        let why = format!("this would delete the whole range of keys from `{first}` to just before `{end}`");
+        let range = format!("`tenure del -- {} {}`", quoted(first), quoted(end));
+        let hint = format!("delete one key at a time; for the range, put the flags first, then `--`: {range}");
+        return Err(Failure::usage(why).hint(hint));
+    }
+
+    let takes_a_name = TAKE_A_NAME.iter().any(|(other, _)| *other == name);
+    if let Some(verb) = verb.map(Command::get_name) {
+        // A script that calls its lock `list` must not believe that its command has run.
+        if takes_a_name && first.starts_with("./") {
+            let why = format!("`{first}` looks like a program, but `tenure {name} {verb}` runs none");
+            return Err(Failure::usage(why).hint(as_a_name(name, verb)));
+        }
+        return Ok(());
+    }
+
     // These flags say what to do, so the argument can only be a name.
     let is_set = |flag: &&str| matches.try_get_one::<bool>(flag).is_ok_and(|value| value == Some(&true));
-    if TAKE_A_NAME.iter().all(|(other, _)| *other != name) || ["list", "show", "force_release"].iter().any(is_set) {
+    if !takes_a_name || ["list", "show", "force_release"].iter().any(is_set) {
         return Ok(());
     }
     let is_verb = |word: &str| {
@@ -185,6 +212,10 @@ pub(crate) fn refuse(cli: &Command, matches: &ArgMatches, all: &[OsString]) -> R
     match plain.get(1) {
         Some(word) if is_verb(word) && !is_program(word) => {
             let failure = Failure::usage(format!("`{word}` is not a program, and a verb comes before the name"));
+            Err(failure.hint(line.hint([name, word], command, word)))
+        }
+        Some(word) if values.len() == 2 && contains(USELESS_ALONE, word) => {
+            let failure = Failure::usage(format!("a verb comes before the name; to run `{word}`, put `--` before it"));
             Err(failure.hint(line.hint([name, word], command, word)))
         }
         _ => Ok(()),

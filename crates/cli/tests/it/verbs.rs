@@ -98,6 +98,15 @@ fn a_wrong_guess_is_refused_with_the_right_command() {
         ("delete queue reports", "`tenure queue delete reports`"),
         ("-n team rm jobs x", "`tenure -n team job rm x`"),
         ("get schedule x", "`tenure schedule get x`"),
+        ("delete election nightly", "the whole range of keys"),
+        ("rm orders/1 orders/5", "`tenure del -- orders/1 orders/5`"),
+        ("kv delete queue x", "the whole range of keys"),
+        ("once delete ./cleanup.sh", "`tenure once -- delete ...`"),
+        ("lock list ./job.sh", "`tenure lock -- list ...`"),
+        ("once order-1 rm", "`tenure once rm order-1`"),
+        ("lock x clear", "comes before the name"),
+        ("job release 5-0", "when its visibility ends"),
+        ("counter create x 0", "`tenure counter add NAME`"),
         ("list queues", "`tenure queue list`"),
         ("set counter x 1", "`tenure counter set x 1`"),
         ("schedule drop x -n team", "`tenure schedule delete x -n team`"),
@@ -135,7 +144,8 @@ fn a_verb_is_a_name_after_two_dashes() {
     }
     assert!(out(&server, "lock get release").contains("released"));
     // A script that forgets the dashes must not believe that its command has run.
-    assert_eq!(run(&server, "lock release ./release.sh").code, 19);
+    assert_eq!(run(&server, "lock release ./release.sh").code, 64);
+    assert_eq!(run(&server, "lock release deploy").code, 19);
     out(&server, "pool create cancel 1");
     assert_eq!(out(&server, "reserve -- cancel 1 echo ran"), "ran\n");
     out(&server, "put queue x");
@@ -150,6 +160,17 @@ fn a_lock_is_only_taken_from_the_holder_that_the_user_has_seen() {
     assert_eq!((refused.code, out(&server, "elect list -o name").as_str()), (64, "x\n"));
     out(&server, refused.err.split("`tenure ").nth(1).unwrap().split('`').next().unwrap());
     assert_eq!(out(&server, "lock list -o name"), "");
+}
+
+#[test]
+fn a_running_attempt_is_only_forgotten_with_its_token() {
+    let server = Server::start(&[]);
+    post(&server, "idempotency:begin", &json!({ "key": "x", "attempt_ttl_ms": 600_000 }));
+    let refused = run(&server, "once delete x");
+    assert_eq!((refused.code, out(&server, "once list -o name").as_str()), (14, "x\n"));
+    let token = refused.err.split("--token ").nth(1).unwrap().trim();
+    out(&server, &format!("once delete x --token {token}"));
+    assert_eq!(out(&server, "once list -o name"), "");
 }
 
 #[test]
@@ -183,7 +204,8 @@ fn jobs_are_listed_in_every_state() {
         post(&server, "queues:enqueue", &json!({ "queue": "q", "jobs": vec![json!({}); 100] }));
     }
     assert!(run(&server, "queue jobs q").err.contains("1000 of 1101 ready jobs"));
-    assert_eq!(out(&server, "queue delete q"), "deleted, with 1108 jobs\n");
+    assert!(run(&server, "queue delete q").err.contains("--force"), "a job is running");
+    assert_eq!(out(&server, "queue delete q --force"), "deleted, with 1108 jobs\n");
     assert_eq!(run(&server, "queue get q").code, 19);
 }
 
