@@ -274,7 +274,12 @@ where
             // The stored response must not be compressed, because a retry may not accept that.
             parts.headers.remove(ACCEPT_ENCODING);
             parts.extensions.insert(attempt.clone());
-            let recorder = Recorder { has_forgery_token: has_forgery_token(&parts.headers, &body), attempt, settings };
+            let recorder = Recorder {
+                has_forgery_token: has_forgery_token(&parts.headers, &body),
+                attempt,
+                judge: settings.judge,
+                not_stored_headers: settings.not_stored_headers.clone(),
+            };
             let work = async move {
                 let call = AssertUnwindSafe(async move { inner.call(Request::from_parts(parts, B::from(body))).await });
                 let called = tokio::select! {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::header::CONTENT_LENGTH;
-use http::{HeaderMap, Response, StatusCode};
+use http::{HeaderMap, HeaderName, Response, StatusCode};
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use http_body_util::combinators::UnsyncBoxBody;
@@ -24,10 +24,11 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::{sleep, timeout};
 use tracing::Instrument as _;
 
-use super::IdempotencyLayer;
 use crate::client::until_answered;
 use crate::error::Code;
-use crate::http::{Verdict, call_status, leads_to_login, stored_headers, stored_trailers, told_outcome, verdict};
+use crate::http::{
+    Judge, Verdict, call_status, leads_to_login, stored_headers, stored_trailers, told_outcome, verdict,
+};
 use crate::idempotent::{Attempt, BODY_BYTES_MAX, BodySink, BoxError, StoredResult};
 
 /// How long a client waits until its response is stored.
@@ -95,7 +96,8 @@ impl Drop for ResponseBody {
 
 /// Ends the attempt of one request.
 pub(super) struct Recorder {
-    pub(super) settings: Arc<IdempotencyLayer>,
+    pub(super) judge: Judge,
+    pub(super) not_stored_headers: Vec<HeaderName>,
     pub(super) attempt: Attempt,
     pub(super) has_forgery_token: bool,
 }
@@ -128,7 +130,7 @@ impl Recorder {
         }
         let head = StoredResult {
             status: u32::from(parts.status.as_u16()),
-            headers: stored_headers(&parts.headers, &self.settings.not_stored_headers),
+            headers: stored_headers(&parts.headers, &self.not_stored_headers),
             // A corrected request may use the same key, and so may the same request after a login.
             replaceable: status.is_client_error() || leads_to_login(&parts),
             ..StoredResult::default()
@@ -189,7 +191,7 @@ impl Recorder {
 
     /// Ends the attempt and returns true, unless a response with this status is to be stored.
     async fn end_unless_stored(&self, stated: Option<Verdict>, status: StatusCode) -> bool {
-        match stated.unwrap_or_else(|| verdict(self.settings.judge, status, self.has_forgery_token)) {
+        match stated.unwrap_or_else(|| verdict(self.judge, status, self.has_forgery_token)) {
             Verdict::Store => return false,
             Verdict::Ambiguous => self.unknown(&format!("the status is {status}")).await,
             // If the service itself asked for a release, it may have done a part of the work.
