@@ -330,7 +330,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	wrapped := wrappedOf(r)
 	if buffer := bufferAround(w, r); buffer != nil && wrapped == nil {
 		return m.misplaced(r, fmt.Sprintf("outer middleware holds the response back in a %T, "+
-			"so the client may get another one than the one that is stored", buffer))
+			"so the client may get a different one than is stored", buffer))
 	}
 	waiting := r.Context()
 	// A client that disconnects ends the wait, but not a call that may have started the attempt.

@@ -172,7 +172,7 @@ func encodeResult[T any](result T) (media string, body []byte, decoded T, err er
 		decoded, err = decodeResult[T](media, body)
 	}
 	if err == nil && media == mediaJSON {
-		// For example, an int64 in an `any` comes back as a float64, without its last digits.
+		// For example, an int64 in an `any` is decoded as a float64, without its last digits.
 		again, _ := json.Marshal(decoded)
 		before, _ := canonical(body)
 		if after, _ := canonical(again); after != before {

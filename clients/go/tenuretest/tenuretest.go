@@ -36,7 +36,7 @@ type Server struct {
 // Start starts an empty server, which stops when the test ends.
 //
 // During the test, the developer's TENURE_* variables are unset, and TENURE_ENDPOINTS names the
-// server. All clients without Options.Endpoints use it, even those that were created earlier, and
+// server. All clients without Options.Endpoints use it, even if they were created earlier, and
 // so do child processes.
 //
 // A parallel test calls t.Parallel first, and passes Client or Endpoint to its code. A process has
@@ -79,7 +79,7 @@ type registry struct {
 	saved   []string // the developer's settings
 }
 
-// update calls change without any settings in the environment, and then sets those that apply.
+// update calls change without any settings in the environment, and then sets the new ones.
 func (r *registry) update(change func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()

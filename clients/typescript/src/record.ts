@@ -1,6 +1,6 @@
 // Records the response that a client receives, and ends the attempt with it.
 //
-// Everything is sent as soon as it is written, except for the bytes that complete the response.
+// Each write is sent at once, except for the bytes that complete the response.
 // These wait until it is stored, so a client that has a response gets the same one for a retry.
 //
 // If the client disconnects, the response is detached from its socket. The route does not notice,
@@ -102,7 +102,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     let verdict = verdictOf(status, outcome, options.hasForgeryToken);
     // A parser behind this middleware refuses a request whose body was dropped with its connection.
     if (verdict === "store" && isRequestLost && status === 400) verdict = "release";
-    // A status that changes after it was written is a commit that failed too late to say so.
+    // A status that changes after it was written means that a commit failed too late.
     if (response.statusCode !== status || (length !== Infinity && size < length)) verdict = "unknown";
     // The route may call `storeAfter` right after it has responded.
     await undefined;

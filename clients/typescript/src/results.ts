@@ -1,7 +1,7 @@
 // How the result of `once` is stored, so that it keeps its type in every language.
 //
-// Text is stored without a header. Bytes and JSON have a `Content-Type`, and `undefined` is an empty
-// body of the type JSON. So "42" stays text, and 42 stays a number.
+// Text is stored without a header. Bytes and JSON have a `Content-Type`, and `undefined` is an
+// empty body of the type JSON. So "42" stays text, and 42 stays a number.
 
 import { isUtf8 } from "node:buffer";
 import { createHash } from "node:crypto";

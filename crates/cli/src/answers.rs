@@ -95,7 +95,7 @@ pub(crate) fn keep_answer(message: &'static str, answer: Vec<u8>) {
     }
 }
 
-/// Stores an answer that the command has put together, in place of those that were received.
+/// Stores an answer that the command has put together, in place of the received ones.
 pub(crate) fn replace_answer<A: Message + Name>(answer: &A) {
     take_answers(A::NAME);
     keep_answer(A::NAME, answer.encode_to_vec());

@@ -105,7 +105,7 @@ fn inherited_tokens() -> impl Iterator<Item = (&'static str, u64, String)> {
 fn no_token() -> Failure {
     let flags: Vec<String> = inherited_tokens().map(|(variable, ..)| format!("--token \"${variable}\"")).collect();
     let flags = if flags.is_empty() { "--token N".to_owned() } else { flags.join(" or ") };
-    Failure::usage("there is no fencing token, because this command does not run under a lock")
+    Failure::usage("a fencing token is missing, because this command does not run under a lock")
         .hint(format!("run it under `tenure lock NAME`, or name another token with {flags}"))
 }
 

@@ -135,7 +135,7 @@ pub(crate) async fn list(client: &Client, args: ListArgs) -> Done {
             let listed = found.len() as u64;
             jobs.extend(found);
             total += count;
-            // Ready jobs have only one page. The second count tells that from jobs that just left.
+            // Ready jobs have only one page. The second count rules out jobs that just left.
             if state == "ready" && jobs.len() < limit && listed < count {
                 let ready = queue::read(client, &queue.name).await?.ready;
                 cut.extend((listed < ready).then_some((&queue.name, listed, ready)));

@@ -48,7 +48,7 @@ enum NamespaceCommand {
 
 #[derive(Debug, Args)]
 struct Limits {
-    /// Limit for the memory of everything in it; 0 is no limit, here and below
+    /// Limit for the memory of everything in it; 0 means no limit, here and below
     #[arg(long, value_name = "SIZE", value_parser = bytes, add = ZeroIsAValue)]
     max_memory: Option<u64>,
     /// Limit for live sessions

@@ -1,7 +1,7 @@
 //! The temporary data directory of `tenure serve --dev`.
 //!
 //! A server that is killed cannot delete its directory. So each server locks its own, and deletes
-//! those that are no longer locked when it starts.
+//! the unlocked ones when it starts.
 
 use std::fs::{self, File};
 use std::io;

@@ -22,7 +22,7 @@ var Default atomic.Pointer[Target]
 
 // Target is where default clients send their calls.
 type Target struct {
-	Client any // a *tenure.Client; nil: tests run in parallel, so there is no default
+	Client any // a *tenure.Client; nil: tests run in parallel, so they have no default
 }
 
 // IsSetting reports whether an entry of the environment configures a server or a client.

@@ -216,7 +216,7 @@ class AsgiMiddleware:
 
 
 async def serve_asgi(app: Any, owner: object, scope: Message, receive: Any, send: Any) -> None:
-    # Under trio there is no loop of asyncio, and routes without the decorator must still work.
+    # Under trio, asyncio has no loop, and routes without the decorator must still work.
     if _passes(scope, scope.get("method")) or asyncio._get_running_loop() is None:
         await app(scope, receive, send)
     else:

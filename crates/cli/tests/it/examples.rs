@@ -76,7 +76,7 @@ fn every_example_in_the_help_runs() {
     });
 }
 
-/// The examples of a help text as it is printed, so that a line that was wrapped fails.
+/// The examples of a printed help text, so that a line that was wrapped fails.
 fn examples(help: &str) -> Vec<String> {
     let mut all = Vec::new();
     for paragraph in help.split("\n\n").filter(|paragraph| !paragraph.starts_with("Usage:")) {
@@ -107,7 +107,7 @@ fn run_all(path: &str, examples: &[String]) {
     }
     let mut shell = Shell::new();
     let mut replacements = vec![("127.0.0.1:8080".to_owned(), shell.gate.clone())];
-    // The member also stands in for the application behind a gate.
+    // The member also acts as the application behind a gate.
     let addresses = ["127.0.0.1:2379", "10.0.0.1:2379", "127.0.0.1:8000"];
     replacements.extend(addresses.map(|address| (address.to_owned(), shell.server.address.clone())));
     replacements.push(("./tenure-data".to_owned(), shell.server.data.display().to_string()));
@@ -118,7 +118,7 @@ fn run_all(path: &str, examples: &[String]) {
     for example in examples {
         shell.create_files(example);
         let mut line = replacements.iter().fold(example.clone(), |line, (from, to)| line.replace(from, to));
-        // There is no terminal at which it could ask.
+        // It has no terminal at which it could ask.
         if ["user add", "user password"].iter().any(|it| line.contains(it)) && !line.contains("--no-password") {
             line += " --password-file password";
         }
