@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import functools
 import json
 import threading
 import uuid
@@ -631,3 +632,40 @@ def test_the_default_client_is_chosen_for_each_request(
     assert app.test_client().post("/pay").status_code == 503
     monkeypatch.setattr("tenure._default.default", lambda: client)
     assert app.test_client().post("/pay").status_code == 200
+
+
+@pytest.mark.parametrize("yields", [False, True])
+def test_a_plain_decorator_may_wrap_an_async_route(
+    client: tenure.Client, name: str, yields: bool
+) -> None:
+    def logged(handler: Any) -> Any:
+        return functools.wraps(handler)(lambda **arguments: handler(**arguments))
+
+    async def pay() -> Any:
+        return {"payment": uuid.uuid4().hex}
+
+    async def stream() -> Any:
+        yield {"payment": uuid.uuid4().hex}
+
+    app = fastapi.FastAPI()
+    app.post("/plain")(logged(stream if yields else pay))
+    idempotent = client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    app.post("/pay")(idempotent(logged(stream if yields else pay)))
+    post = django_site.asgi(app)
+    if b"payment" not in post("/plain", b"", {}).body:
+        pytest.skip("this version of FastAPI does not support such a route")
+    first, again = post("/pay", b"", {}), post("/pay", b"", {})
+    assert (first.status, b"payment" in first.body, again.body) == (200, True, first.body)
+
+
+def test_a_plain_handler_never_blocks_the_event_loop(client: tenure.Client, name: str) -> None:
+    @client.idempotent(key=lambda request: "1", caller=lambda request: name)
+    def pay(request: Any) -> Any:
+        pytest.fail("the handler runs")
+
+    async def route(request: Any) -> Any:
+        return pay(request)
+
+    app = Starlette(routes=[Route("/pay", route, methods=["POST"])])
+    with pytest.raises(TypeError, match="async def"):
+        django_site.asgi(app, raises=True)("/pay", b"", {})

@@ -60,6 +60,10 @@ UNSAFE = ("POST", "PATCH")
 # The parameters in which FastAPI passes the request, and the result of the caller's dependency.
 REQUEST, CALLER = "tenure_request", "tenure_caller"
 KEY_MISSING = "this request needs an idempotency key: a new random one, and the same for each retry"
+BLOCKS_LOOP = (
+    "a plain function with @idempotent was called on the event loop, and would block it forever: "
+    "declare it with `async def`, or put @idempotent directly below the route"
+)
 
 
 @dataclass
@@ -99,7 +103,7 @@ class Rule:
     def __call__(self, handler: F) -> F:
         def serve(*args: Any, **options: Any) -> Any:
             call = Call(self, handler, args, options)
-            if call.is_in_async_view():
+            if call.is_awaited():
                 return call.core.run_async(call.serve(is_async=True))
             return call.core.run(call.serve(is_async=False))
 
@@ -199,11 +203,14 @@ class Call:
                 "@idempotent needs a handler of Flask, Django or FastAPI: put it below the route"
             )
 
-    def is_in_async_view(self) -> bool:
-        """In an async class of Django, `dispatch` is a plain function that returns a coroutine."""
-        if not isinstance(self.adapter, Django) or asyncio._get_running_loop() is None:
+    def is_awaited(self) -> bool:
+        """Whether the handler is a plain function that returns a coroutine: the wrapper of another
+        decorator, or `dispatch` in an async class of Django."""
+        if asyncio._get_running_loop() is None:
             return False
-        return _is_async(getattr(self.adapter.request.resolver_match, "func", None))
+        if isinstance(self.adapter, Django):
+            return _is_async(getattr(self.adapter.request.resolver_match, "func", None))
+        return _is_async(inspect.unwrap(self.handler, stop=_is_async))
 
     def serve(self, is_async: bool) -> Steps[Any]:
         """Runs the handler, or responds in its place."""
@@ -221,9 +228,12 @@ class Call:
             if exchange is None:
                 return (yield from self._serve_test(adapter))
             adapter.context[EXCHANGE] = exchange
-        is_on_loop = isinstance(adapter, Starlette) and asyncio._get_running_loop() is not None
+        loop = asyncio._get_running_loop()
+        is_on_loop = isinstance(adapter, Starlette) and loop is not None
         if is_on_loop and isinstance(exchange, AsgiExchange) and _is_generator(self.handler):
             return self._stream(adapter, exchange)
+        if isinstance(exchange, AsgiExchange) and not is_async and exchange.loop is loop:
+            raise TypeError(BLOCKS_LOOP)
         response = yield from self._admit(adapter, exchange)
         if response is not None:
             return adapter.respond(response)
@@ -277,7 +287,8 @@ class Call:
                 async for item in self.work():
                     yield item
 
-        return async_items() if inspect.isasyncgenfunction(self.handler) else items()
+        is_async = inspect.isasyncgenfunction(inspect.unwrap(self.handler, stop=_yields))
+        return async_items() if is_async else items()
 
     def _admit(self, adapter: Adapter, exchange: Exchange) -> Steps[Optional[Response]]:
         """Returns the response to a request that must not run. Otherwise the exchange has an
@@ -412,7 +423,12 @@ class Call:
         return os.path.basename(sys.argv[0]) if package == "__main__" else package
 
 
-def _is_generator(function: object) -> bool:
+def _is_generator(function: Callable[..., Any]) -> bool:
+    """Like FastAPI, this looks through the wrappers of other decorators."""
+    return _yields(inspect.unwrap(function, stop=_yields))
+
+
+def _yields(function: object) -> bool:
     return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)
 
 
