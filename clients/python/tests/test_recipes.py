@@ -275,3 +275,26 @@ def test_the_page_about_testing_shows_tests_that_run() -> None:
     page = (tests.parents[2] / "docs/testing.md").read_text()
     blocks = [block.split("```")[0] for block in page.split("```python\n")[1:]]
     assert "\n\n".join(blocks) == (tests / "test_example.py").read_text().split("\n\n", 1)[1]
+
+
+ABORTED = """
+import contextlib, sys, tenure
+from django import conf, db, http, test, urls
+database = {"ENGINE": "django.db.backends.postgresql", "NAME": "postgres", "ATOMIC_REQUESTS": True}
+conf.settings.configure(ROOT_URLCONF=__name__, ALLOWED_HOSTS=["*"], DATABASES={"default": database})
+
+@tenure.idempotent(key=lambda request: "1", caller=lambda request: sys.argv[1])
+def order(request, divisor):
+    with contextlib.suppress(db.DataError):
+        db.connection.cursor().execute(f"select 1 / {divisor}")
+    return http.HttpResponse(status=201)
+
+urlpatterns = [urls.path("<int:divisor>", order)]
+print(*[test.Client().post(path).status_code for path in ("/1", "/1", "/0", "/0")])
+"""
+
+
+def test_a_transaction_that_postgres_has_aborted_is_no_success(
+    postgres: None, programs: Programs, name: str
+) -> None:
+    assert programs.run("-c", ABORTED, name).splitlines()[-1] == "201 201 201 409"

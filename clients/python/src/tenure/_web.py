@@ -50,6 +50,8 @@ NOT_OBSERVED = (
     "Wrap the application that the server calls: `tenure.{}(app)`"
 )
 
+PQTRANS_INERROR = 3
+
 _installed: List[str] = []
 _installing = threading.RLock()
 
@@ -295,12 +297,19 @@ class Django(Adapter):
         from django.db import connections
 
         for database in connections.all(initialized_only=True):
-            if database.needs_rollback:
+            if database.needs_rollback or _is_aborted(database):
                 exchange.expect_commit()
             # The transaction of a `TestCase` never commits.
             is_in_test = any(block._from_testcase for block in database.atomic_blocks)
             if database.in_atomic_block and database.commit_on_exit and not is_in_test:
                 database.on_commit(exchange.expect_commit())
+
+
+def _is_aborted(database: Any) -> bool:
+    """After a failed statement, PostgreSQL turns the commit into a rollback, without an error."""
+    if database.vendor != "postgresql" or database.connection is None:
+        return False
+    return bool(database.connection.info.transaction_status == PQTRANS_INERROR)
 
 
 def _peek(file: Any, limit: int) -> bytes:
