@@ -17,6 +17,7 @@ import flask
 import pytest
 import sqlalchemy
 import tenure
+from asgiref.sync import sync_to_async
 from django.core.signals import request_finished
 from django.db import connection, transaction
 from django.http import JsonResponse
@@ -98,6 +99,19 @@ def test_django(idempotent: Any, monkeypatch: pytest.MonkeyPatch, way: str, entr
     monkeypatch.setitem(connection.settings_dict, "ATOMIC_REQUESTS", is_atomic)
     routed = transaction.atomic(idempotent(view)) if way == "decorator" else idempotent(view)
     post = django_site.serve("orders/<int:customer>", routed, middleware, entry)
+    check(post, lambda: sql("select count(*) from orders")[0][0])
+
+
+@pytest.mark.parametrize("entry", ["wsgi", "asgi"])
+def test_django_with_an_async_view_in_a_transaction(idempotent: Any, entry: str) -> None:
+    async def view(request: Any, customer: int) -> Any:
+        await sync_to_async(sql)(f"insert into orders values ({customer})")
+        return JsonResponse({}, status=201)
+
+    for statement in SCHEMA:
+        sql(statement)
+    middleware = [f"{__name__}.rolling_back"]
+    post = django_site.serve("orders/<int:customer>", idempotent(view), middleware, entry)
     check(post, lambda: sql("select count(*) from orders")[0][0])
 
 

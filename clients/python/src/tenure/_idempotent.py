@@ -240,7 +240,9 @@ class Call:
         adapter.before_handler()
         result = yield from self._run(exchange)
         if exchange.attempt is not None:
-            adapter.watch_commits(exchange)
+            # Django's transactions belong to the thread of the synchronous middleware.
+            watch = adapter.off_loop(adapter.watch_commits) if is_async else adapter.watch_commits
+            yield Do(lambda: watch(exchange))
         return result
 
     def _run(self, exchange: Exchange) -> Steps[Any]:
