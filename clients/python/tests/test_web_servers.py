@@ -74,3 +74,15 @@ def test_django_finishes_a_view_without_its_client(programs: Programs, name: str
         # Django cancels its first request all the same. That must not block the key forever.
         assert re.search(b"needs-reconcile|more", retry_after_disconnect(f"{name}-first"))
         assert retry_after_disconnect(f"{name}-second").endswith(b"more\n")
+
+
+def test_the_decorator_may_be_older_than_the_framework(programs: Programs, name: str) -> None:
+    text = f"""
+import tenure
+idempotent = tenure.idempotent(key=lambda request: "1", caller=lambda request: "{name}")
+import flask
+app = flask.Flask("shop")
+app.post("/pay")(idempotent(lambda: "paid"))
+print(app.test_client().post("/pay").status_code)
+"""
+    assert programs.run("-c", text) == "200\n"

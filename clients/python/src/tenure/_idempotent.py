@@ -101,6 +101,8 @@ class Rule:
         install()
 
     def __call__(self, handler: F) -> F:
+        install()  # The framework may have been imported after this decorator was created.
+
         def serve(*args: Any, **options: Any) -> Any:
             call = Call(self, handler, args, options)
             if call.is_awaited():
