@@ -118,3 +118,9 @@ def test_a_key_made_by_mistake_is_refused_wherever_it_is_used(value: Any, reserv
         ):
             with pytest.raises(tenure.Invalid, match="key"):
                 call()
+
+
+@pytest.mark.parametrize("key", ["order-{id}", "order-{order.id}", "order-{}"])
+def test_an_f_string_without_its_f_is_no_key(key: str) -> None:
+    with pytest.raises(tenure.Invalid, match="f-string"):
+        key_text(key)

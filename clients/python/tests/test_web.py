@@ -669,3 +669,16 @@ def test_a_plain_handler_never_blocks_the_event_loop(client: tenure.Client, name
     app = Starlette(routes=[Route("/pay", route, methods=["POST"])])
     with pytest.raises(TypeError, match="async def"):
         django_site.asgi(app, raises=True)("/pay", b"", {})
+
+
+@pytest.mark.parametrize(
+    "key, caller, status",
+    [("event-None", "ann", 400), (("event", object()), "ann", 400), ("1", "user-None", 401)],
+)
+def test_a_key_or_caller_made_by_mistake_is_refused(
+    client: tenure.Client, shop: Shop, key: object, caller: str, status: int
+) -> None:
+    app = flask.Flask("shop")
+    idempotent = client.idempotent(key=lambda request: key, caller=lambda request: caller)
+    app.post("/pay")(idempotent(lambda: shop.pay("card")))
+    assert (app.test_client().post("/pay").status_code, shop.paid) == (status, [])

@@ -40,6 +40,7 @@ from ._content import (
 from ._core import PAUSE_MAX, PAUSE_MIN, Core, Json, milliseconds
 from ._errors import Error, InFlight, Invalid, Unavailable
 from ._exchange import EXCHANGE, OUTCOME, Exchange, current
+from ._keys import is_made_by_mistake
 from ._lease import now
 from ._middleware import KEY_HEADERS, SAFE, AsgiExchange, BodyCopy, Incomplete
 from ._once import Attempt, begin, end
@@ -311,6 +312,8 @@ class Call:
         caller = yield from self._read_caller(adapter, exchange)
         try:
             key = key_in(str(given))
+            if rule.key is not None and is_made_by_mistake(key):
+                raise ValueError("the key was built from a missing value or from an object")
             if caller is not None and caller.lower() in GUESTS:
                 check_guest_key(key)
         except ValueError as error:
@@ -373,7 +376,8 @@ class Call:
             raise Invalid(
                 f"the caller is a {kind}: return something that never changes, like user.id"
             )
-        return None if caller is None or is_placeholder(str(caller)) else str(caller)
+        text = str(caller)
+        return None if is_placeholder(text) or is_made_by_mistake(text) else text
 
     def _fingerprint(self, adapter: Adapter, exchange: Exchange) -> Steps[Union[bytes, Response]]:
         request, limit = adapter.request, self.rule.max_body

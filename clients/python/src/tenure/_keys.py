@@ -5,6 +5,7 @@ served. A key that contains an object's address or a set differs in each process
 again. Neither fails by itself, so such keys are refused before anything is sent.
 
 All clients follow the same rules: see `once_keys` in `tests/conformance/idempotency.json`.
+This one also refuses `order-{id}`, which is an f-string without its `f`.
 """
 
 from __future__ import annotations
@@ -30,6 +31,7 @@ _FRAGMENTS = [
     (re.compile(r"\[object | at 0x"), "an object was printed. Use its id"),
     (re.compile(r"<nil>|%!"), "a value is missing"),
     (re.compile(r"\$\{|\$\(|\{\{|^\$[A-Za-z]"), "a placeholder was not filled in"),
+    (re.compile(r"\{(?:[a-z_][\w.]{0,30})?\}"), "is the `f` of an f-string missing?"),
     (re.compile(r"\{[^{}:]*, [^{}:]*\}"), "the order of a set varies. Sort and join its items"),
 ]
 _EMPTY_FIELD = re.compile(r"(?:^|,)([a-z_. -]*)=\s*(?:,|$)")
@@ -61,6 +63,11 @@ def id_text(key: Id) -> str:
     if _CUT_SHORT.fullmatch(text):
         raise Invalid(f"the key `{text}` ends where a value should follow: is a variable not set?")
     return text
+
+
+def is_made_by_mistake(text: str) -> bool:
+    """Whether a text was formatted from `None`, or from an object without a text of its own."""
+    return re.search(rf"(?<!{_LETTER})None(?!{_LETTER})| at 0x", text) is not None
 
 
 def with_checked_keys(part: Any, name: str = "") -> Any:
