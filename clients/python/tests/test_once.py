@@ -124,3 +124,16 @@ def test_a_key_made_by_mistake_is_refused_wherever_it_is_used(value: Any, reserv
 def test_an_f_string_without_its_f_is_no_key(key: str) -> None:
     with pytest.raises(tenure.Invalid, match="f-string"):
         key_text(key)
+
+
+def test_work_that_returns_a_wrapped_coroutine_is_not_done(
+    client: tenure.Client, name: str
+) -> None:
+    class Request:
+        """Like the result of `session.post` in aiohttp."""
+
+        __await__ = send = throw = close = twice
+
+    with pytest.raises(tenure.Invalid, match="nothing of it has run"):
+        client.once(name, lambda _: Request())
+    assert client.once(name, lambda _: None).ran

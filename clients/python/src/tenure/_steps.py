@@ -89,7 +89,8 @@ Steps = Generator[Step, object, T]
 
 def has_run(result: T) -> T:
     """Returns the result of the user's function, unless that has not run yet."""
-    if inspect.isgenerator(result) or inspect.isasyncgen(result) or inspect.iscoroutine(result):
+    # `inspect.iscoroutine` misses the coroutines of aiohttp, Cython and others.
+    if isinstance(result, Coroutine) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         kind = type(result).__name__.replace("_", " ")
         raise Invalid(f"the function has returned a {kind}, so nothing of it has run: {_HINT}")
     return result
