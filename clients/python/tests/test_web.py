@@ -682,3 +682,12 @@ def test_a_key_or_caller_made_by_mistake_is_refused(
     idempotent = client.idempotent(key=lambda request: key, caller=lambda request: caller)
     app.post("/pay")(idempotent(lambda: shop.pay("card")))
     assert (app.test_client().post("/pay").status_code, shop.paid) == (status, [])
+
+
+@pytest.mark.parametrize("limit", [50e6, float("inf")])
+def test_max_body_may_be_a_float(client: tenure.Client, name: str, limit: Any) -> None:
+    app = flask.Flask("shop")
+    idempotent = client.idempotent(key=lambda request: "1", caller=lambda _: name, max_body=limit)
+    app.post("/pay")(idempotent(lambda: "paid"))
+    as_gunicorn = {"wsgi.input_terminated": True}
+    assert app.test_client().post("/pay", environ_overrides=as_gunicorn).status_code == 200

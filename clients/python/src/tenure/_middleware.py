@@ -182,8 +182,9 @@ class WsgiInput(io.BufferedIOBase):
             return None
         position, wanted = self.copy.size - len(self._rest.read()), min(self._length, limit + 1)
         while self.copy.size < wanted:
+            size = math.ceil(min(wanted - self.copy.size, MAX_BODY))
             try:
-                chunk = self.copy.add(self._stream.read(wanted - self.copy.size))
+                chunk = self.copy.add(self._stream.read(size))
             except OSError as error:
                 raise Incomplete from error
             if not chunk and self._length == math.inf:
