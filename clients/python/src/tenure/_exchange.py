@@ -62,7 +62,10 @@ def effect_key() -> str:
     """
     exchange = current.get()
     if exchange is None or not exchange.effect_key:
-        raise Invalid("effect_key() only works inside a handler with @idempotent")
+        raise Invalid(
+            "effect_key() only works inside a handler with @idempotent. For a callback such as "
+            "`on_commit`, call it in the handler and pass the key on"
+        )
     return exchange.effect_key
 
 
