@@ -368,8 +368,8 @@ fn stored_without_output(error: &Error) -> Option<(u64, bool)> {
     Some((problem.number("status")?, problem.facts.get("state").is_some_and(|state| state == "failed")))
 }
 
-/// Ends a run that got no attempt. A missing output is not an error if the caller does not need it, and
-/// never hides that the work failed.
+/// Ends a run that got no attempt. A missing output is not an error if the caller does not need
+/// it, and never hides that the work failed.
 fn refused(error: Error, key: &str, scope: &str, needs_output: bool) -> Done {
     if let Some((status, failed)) = stored_without_output(&error) {
         let code = stored_exit(status, failed);
