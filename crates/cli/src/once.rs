@@ -21,7 +21,7 @@ use std::time::Duration;
 use clap::builder::TypedValueParser;
 use clap::{ArgGroup, Args, Subcommand, ValueEnum};
 use tenure_client::{
-    Begun, BodySink, BootTime, Code, Decision, Error, Fingerprint, Idempotent, OnDeath, Replay, StoredResult,
+    Begun, BodySink, BootTime, Code, Decision, Error, FOREVER, Fingerprint, Idempotent, OnDeath, Replay, StoredResult,
     check_once_key,
 };
 use tenure_wire::tenure::v1;
@@ -38,8 +38,6 @@ use crate::zero::ZeroIsAValue;
 
 const WAIT_HINT: &str = "--wait 30s waits for its result";
 const HEADINGS: &str = "KEY, SCOPE, STATE, ATTEMPT, NO, SINCE, LEFT, CHECKPOINTS, NOTE";
-/// The longest retention: a hundred years.
-const FOREVER: Duration = Duration::from_secs(36_525 * 24 * 3_600);
 
 #[derive(Debug, Args)]
 #[command(
