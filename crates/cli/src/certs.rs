@@ -178,13 +178,13 @@ fn stem(name: &str) -> String {
     name.char_indices().map(word).collect()
 }
 
-/// Writes a file. A new one goes to the owner of its folder: the member may run as another user.
+/// Writes a file. A new one goes to the owner of its directory: the member may run as another user.
 fn write_for_member(file: &Path, text: &str) -> Result<(), Failure> {
     let is_new = !file.exists();
     write(file, text, 0o600)?;
-    if is_new && let Some(folder) = file.parent().and_then(|folder| std::fs::metadata(folder).ok()) {
+    if is_new && let Some(directory) = file.parent().and_then(|directory| std::fs::metadata(directory).ok()) {
         // Only root can do this, and only root needs to.
-        let _ = std::os::unix::fs::chown(file, Some(folder.uid()), Some(folder.gid()));
+        let _ = std::os::unix::fs::chown(file, Some(directory.uid()), Some(directory.gid()));
     }
     Ok(())
 }
