@@ -205,14 +205,14 @@ async function versions(name) {
   return cached;
 }
 
-const folder = name => (name.endsWith("/") ? name : `${name}/`);
+const directory = name => (name.endsWith("/") ? name : `${name}/`);
 
 const key = {
   title: "Key",
   async load({ name }) {
     const [records, below] = await Promise.all([
       versions(name).catch(error => (error.code === "NOT_FOUND" ? [] : Promise.reject(error))),
-      list("kv", { key: folder(name), prefix: true, keys_only: true, limit: BELOW + 1 }),
+      list("kv", { key: directory(name), prefix: true, keys_only: true, limit: BELOW + 1 }),
     ]);
     return { name, records, below };
   },
@@ -221,7 +221,7 @@ const key = {
     const names = below.records.filter(one => one.key !== name).slice(0, BELOW);
     const more = names.length
       ? [
-          h("h3", {}, `Keys under ${folder(name)}`),
+          h("h3", {}, `Keys under ${directory(name)}`),
           h(
             "ul",
             {},
@@ -231,7 +231,7 @@ const key = {
             ? h(
                 "p",
                 {},
-                h("a", { href: `#data?${new URLSearchParams({ prefix: folder(name) })}` }, `All ${count(below.count)}`),
+                h("a", { href: `#data?${new URLSearchParams({ prefix: directory(name) })}` }, `All ${count(below.count)}`),
               )
             : null,
         ]

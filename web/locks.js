@@ -54,7 +54,7 @@ function description({ session_name: name, metadata = {}, session, owner_id: own
 
 const COMMAND_MAX = 60;
 
-/** A link to a session: its host in bold without the domain, and its command without folders. */
+/** A link to a session: its host in bold without the domain, and its command without directories. */
 export function holder(who) {
   const title = description(who);
   const [host, ...rest] = title.split(" · ");

@@ -20,7 +20,7 @@ import (
 // certificates writes those of an authority, a server and a client, each with its key in one file.
 func certificates(t *testing.T) (authority, server, client string) {
 	t.Helper()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	var (
 		issuer    *x509.Certificate
 		issuerKey *ecdsa.PrivateKey
@@ -43,7 +43,7 @@ func certificates(t *testing.T) (authority, server, client string) {
 		check(t, err)
 		text := append(pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: made}),
 			pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: secret})...)
-		file := filepath.Join(folder, name+".pem")
+		file := filepath.Join(directory, name+".pem")
 		check(t, os.WriteFile(file, text, 0o600))
 		return file
 	}

@@ -31,7 +31,7 @@ var progressLimit = launch.Limit(10 * time.Second)
 
 // cluster contains the members under test, with their network and disks.
 type cluster struct {
-	folder  string
+	directory  string
 	net     *network // nil if all members are on loopback
 	members []*member
 }
@@ -45,9 +45,9 @@ type member struct {
 	broken bool  // its disk must be replaced
 }
 
-func newCluster(o *options, net *network, folder string) (c *cluster, err error) {
-	c = &cluster{folder: folder, net: net}
-	servers := launch.New(o.command, folder, o.members)
+func newCluster(o *options, net *network, directory string) (c *cluster, err error) {
+	c = &cluster{directory: directory, net: net}
+	servers := launch.New(o.command, directory, o.members)
 	for i, server := range servers {
 		m := &member{Member: server, index: i}
 		c.members = append(c.members, m)
@@ -61,7 +61,7 @@ func newCluster(o *options, net *network, folder string) (c *cluster, err error)
 			}
 			m.Dir = filepath.Join(m.Dir, "data")
 		}
-		if m.Log, err = os.Create(filepath.Join(folder, "evidence", m.Name+".log")); err != nil {
+		if m.Log, err = os.Create(filepath.Join(directory, "evidence", m.Name+".log")); err != nil {
 			return nil, err
 		}
 	}

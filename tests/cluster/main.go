@@ -56,7 +56,7 @@ func main() {
 	flag.IntVar(&o.failovers, "failovers", 8, "kills of the leader before the other faults, to measure how long writes stop")
 	flag.DurationVar(&o.refusal, "refusal", launch.Limit(2*time.Second), "without a majority, a call must be refused within this time")
 	flag.StringVar(&o.faults, "faults", "", "only faults whose names contain one of these texts, separated by commas")
-	flag.StringVar(&o.dir, "dir", os.TempDir(), "directory for the working folder")
+	flag.StringVar(&o.dir, "dir", os.TempDir(), "directory for the working directory")
 	flag.BoolVar(&o.check, "selfcheck", false, "test the checks: modify a real history in several ways, and require that each modification is detected")
 	flag.BoolVar(&o.loopback, "loopback", false, "use no namespaces, and only the faults that work on loopback")
 	flag.BoolVar(&o.list, "list", false, "list the faults")
@@ -82,15 +82,15 @@ func start(o *options) (int, error) {
 	if o.members != 3 && o.members != 5 {
 		return 2, errors.New("-members must be 3 or 5")
 	}
-	if folder := os.Getenv(insideVariable); folder != "" {
-		return inside(o, folder)
+	if directory := os.Getenv(insideVariable); directory != "" {
+		return inside(o, directory)
 	}
 	return enclose(o)
 }
 
 // inside runs the whole test in the child process. Everything that it leaves behind disappears with
-// the process or with the folder.
-func inside(o *options, folder string) (int, error) {
+// the process or with the directory.
+func inside(o *options, directory string) (int, error) {
 	if launch.IsEtcd(o.command) {
 		// etcd waits seven seconds for a leader, and twice as long for a read. Its error texts
 		// vary.
@@ -104,7 +104,7 @@ func inside(o *options, folder string) (int, error) {
 		}
 	}
 	t := &test{o: o, rng: rand.New(rand.NewPCG(o.seed, 1)), began: time.Now()}
-	c, err := newCluster(o, net, folder)
+	c, err := newCluster(o, net, directory)
 	if err != nil {
 		return 2, err
 	}
@@ -121,7 +121,7 @@ func inside(o *options, folder string) (int, error) {
 	}
 	if t.failed > 0 {
 		c.stop()
-		if kept, err := t.keepEvidence(folder); err == nil {
+		if kept, err := t.keepEvidence(directory); err == nil {
 			fmt.Printf("output of the members and history of the clients: %s\n", kept)
 		}
 	}
@@ -160,12 +160,12 @@ func (t *test) check(name string, err error) bool {
 	return false
 }
 
-func (t *test) keepEvidence(folder string) (string, error) {
+func (t *test) keepEvidence(directory string) (string, error) {
 	kept := filepath.Join(t.o.dir, fmt.Sprintf("tenure-cluster-evidence-%d", t.o.seed))
 	if err := os.RemoveAll(kept); err != nil {
 		return "", err
 	}
-	if err := os.CopyFS(kept, os.DirFS(filepath.Join(folder, "evidence"))); err != nil {
+	if err := os.CopyFS(kept, os.DirFS(filepath.Join(directory, "evidence"))); err != nil {
 		return "", err
 	}
 	return kept, nil
@@ -196,7 +196,7 @@ func (t *test) soak() error {
 	if !t.check("the last reads", err) {
 		return nil
 	}
-	for _, verdict := range judge(t.history, ends, filepath.Join(c.folder, "evidence")) {
+	for _, verdict := range judge(t.history, ends, filepath.Join(c.directory, "evidence")) {
 		if err := verdict.err(); err != nil && t.o.etcd && n.paused && (verdict.name == byLeases || verdict.name == byHolds) {
 			// After SIGSTOP, etcd still considers itself the leader until its first tick, and
 			// revokes leases that were renewed elsewhere in the meantime.

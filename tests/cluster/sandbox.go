@@ -20,40 +20,40 @@ import (
 // namespaces and mounts, so no clean-up can be missed.
 
 const (
-	insideVariable  = "CLUSTER_INSIDE" // contains the working folder
-	folderPrefix    = "tenure-cluster-"
+	insideVariable  = "CLUSTER_INSIDE" // contains the working directory
+	directoryPrefix    = "tenure-cluster-"
 	needsNamespaces = "network and disk faults need root and namespaces; -loopback runs only the others"
 )
 
 // enclose runs the test in its own namespaces, or on loopback with -loopback.
-// Afterwards, it removes the working folder.
+// Afterwards, it removes the working directory.
 func enclose(o *options) (int, error) {
 	sweep(o.dir)
-	folder, err := filepath.Abs(filepath.Join(o.dir, folderPrefix+strconv.Itoa(os.Getpid())))
+	directory, err := filepath.Abs(filepath.Join(o.dir, directoryPrefix+strconv.Itoa(os.Getpid())))
 	if err != nil {
 		return 2, err
 	}
-	if err := os.MkdirAll(filepath.Join(folder, "evidence"), 0o755); err != nil {
+	if err := os.MkdirAll(filepath.Join(directory, "evidence"), 0o755); err != nil {
 		return 2, err
 	}
-	defer os.RemoveAll(folder)
+	defer os.RemoveAll(directory)
 	if o.loopback {
-		return child(o, folder, 0)
+		return child(o, directory, 0)
 	}
-	code, err := child(o, folder, unix.CLONE_NEWPID|unix.CLONE_NEWNS|unix.CLONE_NEWNET)
+	code, err := child(o, directory, unix.CLONE_NEWPID|unix.CLONE_NEWNS|unix.CLONE_NEWNET)
 	if errors.Is(err, os.ErrPermission) || errors.Is(err, syscall.ENOSYS) {
 		err = fmt.Errorf("%s: %w", needsNamespaces, err)
 	}
 	return code, err
 }
 
-func child(o *options, folder string, flags uintptr) (int, error) {
+func child(o *options, directory string, flags uintptr) (int, error) {
 	// The child dies when the thread of its parent ends. The main thread lives as long as the
 	// process.
 	runtime.LockOSThread()
 	args := append(os.Args[1:len(os.Args):len(os.Args)], "-seed", strconv.FormatUint(o.seed, 10))
 	cmd := exec.Command("/proc/self/exe", args...)
-	cmd.Env = append(os.Environ(), insideVariable+"="+folder)
+	cmd.Env = append(os.Environ(), insideVariable+"="+directory)
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
 	// In its own process group, so that Ctrl-C only reaches this process, which then ends the
 	// child.
@@ -80,16 +80,16 @@ func child(o *options, folder string, flags uintptr) (int, error) {
 	return 2, fmt.Errorf("the test ended with %v", cmd.ProcessState)
 }
 
-// sweep removes the folders of runs whose process has ended. Their namespaces, mounts and members
-// have ended with it.
+// sweep removes the directories of runs whose process has ended. Their namespaces, mounts and
+// members have ended with it.
 func sweep(parent string) {
 	entries, err := os.ReadDir(parent)
 	if err != nil {
 		return
 	}
 	for _, entry := range entries {
-		pid, err := strconv.Atoi(strings.TrimPrefix(entry.Name(), folderPrefix))
-		if err != nil || !strings.HasPrefix(entry.Name(), folderPrefix) || syscall.Kill(pid, 0) == nil {
+		pid, err := strconv.Atoi(strings.TrimPrefix(entry.Name(), directoryPrefix))
+		if err != nil || !strings.HasPrefix(entry.Name(), directoryPrefix) || syscall.Kill(pid, 0) == nil {
 			continue
 		}
 		_ = os.RemoveAll(filepath.Join(parent, entry.Name()))

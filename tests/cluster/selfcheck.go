@@ -268,9 +268,9 @@ func (t *test) selfcheck() error {
 	if err != nil {
 		return err
 	}
-	evidence := filepath.Join(c.folder, "evidence")
+	evidence := filepath.Join(c.directory, "evidence")
 	t.check("an unmodified history", firstProblem(judge(t.history, e, evidence)))
-	scratch := filepath.Join(c.folder, "spoiled")
+	scratch := filepath.Join(c.directory, "spoiled")
 	if err := os.MkdirAll(scratch, 0o755); err != nil {
 		return err
 	}

@@ -12,7 +12,7 @@ import (
 type client struct {
 	Name        string
 	Command     []string
-	Folder      string // where the command runs; "" is here
+	Directory      string // where the command runs; "" is here
 	Environment []string
 	build       []string // commands that make the driver
 }
@@ -37,13 +37,13 @@ var ours = []client{
 	}},
 }
 
-// ourClients returns the clients of this repository, for a run in the folder `tests`.
+// ourClients returns the clients of this repository, for a run in the directory `tests`.
 func ourClients(build bool) ([]client, error) {
 	all := make([]client, len(ours))
 	for i, c := range ours {
-		c.Folder = ".."
+		c.Directory = ".."
 		if _, err := os.Stat("../clients"); err != nil {
-			return nil, errors.New("run this in the folder `tests` of the repository, or name a driver with -client")
+			return nil, errors.New("run this in the directory `tests` of the repository, or name a driver with -client")
 		}
 		for _, step := range c.build {
 			if !build {
@@ -51,7 +51,7 @@ func ourClients(build bool) ([]client, error) {
 			}
 			words := strings.Fields(step)
 			command := exec.Command(words[0], words[1:]...)
-			command.Dir, command.Stdout, command.Stderr = c.Folder, os.Stderr, os.Stderr
+			command.Dir, command.Stdout, command.Stderr = c.Directory, os.Stderr, os.Stderr
 			if err := command.Run(); err != nil {
 				return nil, fmt.Errorf("the driver of %s is not built, `%s`: %w", c.Name, step, err)
 			}

@@ -41,7 +41,7 @@ const wordsMax = 20
 
 func startDriver(client client, endpoints []string) (*driver, error) {
 	cmd := exec.Command(client.Command[0], client.Command[1:]...)
-	cmd.Dir = client.Folder
+	cmd.Dir = client.Directory
 	cmd.Env = append(append(os.Environ(), client.Environment...), "TENURE_ENDPOINTS="+strings.Join(endpoints, ","))
 	// Some languages start a second process. With its own process group, both are frozen together.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL, Setpgid: true}

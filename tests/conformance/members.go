@@ -25,13 +25,13 @@ type cluster struct {
 	login   []string // environment variables for the login of a driver, if it needs one
 }
 
-func startCluster(binary, folder string, s scenario) (*cluster, error) {
+func startCluster(binary, directory string, s scenario) (*cluster, error) {
 	command := binary + " serve --data-dir {dir} --listen {ip}:{port} --insecure"
 	if s.Guarded {
 		command += " " + guardFlags
 	}
 	c := &cluster{
-		members: launch.New(command, filepath.Join(folder, "data"), max(s.Members, 1)),
+		members: launch.New(command, filepath.Join(directory, "data"), max(s.Members, 1)),
 		direct:  &http.Client{Timeout: 2 * launch.Timeout, Transport: &http.Transport{MaxIdleConnsPerHost: 4}},
 	}
 	// A door keeps the address of a member that is killed.
@@ -42,7 +42,7 @@ func startCluster(binary, folder string, s scenario) (*cluster, error) {
 	}
 	err := c.members.Start()
 	if err == nil && s.Guarded {
-		c.login, err = c.guard(binary, folder)
+		c.login, err = c.guard(binary, directory)
 	}
 	if err != nil {
 		c.stop()
@@ -59,12 +59,12 @@ const (
 
 // guard turns on access control, and returns the environment variables with which a client can log
 // in.
-func (c *cluster) guard(binary, folder string) ([]string, error) {
+func (c *cluster) guard(binary, directory string) ([]string, error) {
 	authority, err := exec.Command(binary, "certs", "ca", "--data-dir", c.members[0].Dir).Output()
 	if err != nil {
 		return nil, fmt.Errorf("`tenure certs ca`: %w", err)
 	}
-	authorityFile, passwordFile := filepath.Join(folder, "authority.pem"), filepath.Join(folder, "password")
+	authorityFile, passwordFile := filepath.Join(directory, "authority.pem"), filepath.Join(directory, "password")
 	if err := os.WriteFile(authorityFile, authority, 0o600); err != nil {
 		return nil, err
 	}

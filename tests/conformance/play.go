@@ -33,7 +33,7 @@ var errUnsupported = errors.New("the client lacks it")
 // stage is the environment of one scenario: members, doors and a driver that no other scenario
 // uses.
 type stage struct {
-	folder  string
+	directory  string
 	client  client
 	cluster *cluster
 	doors   []*door
@@ -60,13 +60,13 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 	starting <- struct{}{}
 	started := sync.OnceFunc(func() { <-starting })
 	defer started()
-	folder, err := os.MkdirTemp("", "conformance")
+	directory, err := os.MkdirTemp("", "conformance")
 	if err != nil {
 		return err
 	}
-	defer os.RemoveAll(folder)
-	st := &stage{folder: folder, client: client, patience: patience, results: map[string]any{}, ended: map[string]time.Time{}, open: map[string][]<-chan outcome{}}
-	if st.cluster, err = startCluster(binary, folder, s); err != nil {
+	defer os.RemoveAll(directory)
+	st := &stage{directory: directory, client: client, patience: patience, results: map[string]any{}, ended: map[string]time.Time{}, open: map[string][]<-chan outcome{}}
+	if st.cluster, err = startCluster(binary, directory, s); err != nil {
 		return err
 	}
 	defer st.cluster.stop()
@@ -337,8 +337,8 @@ func (st *stage) judge(s *step, name string, waiting []<-chan outcome, late <-ch
 	return nil
 }
 
-// fill replaces `$name.field.0` by this part of the named result, and `$folder` by a folder of this
-// scenario.
+// fill replaces `$name.field.0` by this part of the named result, and `$directory` by a directory
+// of this scenario.
 func (st *stage) fill(value any) any {
 	switch value := value.(type) {
 	case map[string]any:
@@ -358,8 +358,8 @@ func (st *stage) fill(value any) any {
 		return filled
 	case string:
 		return reference.ReplaceAllStringFunc(value, func(path string) string {
-			if path == "$folder" {
-				return st.folder
+			if path == "$directory" {
+				return st.directory
 			}
 			names := strings.Split(path[1:], ".")
 			found := st.results[names[0]]

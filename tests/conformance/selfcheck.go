@@ -38,7 +38,7 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 		return 0, 0, errors.New("-selfcheck changes a copy of the Python client, which is not among the clients")
 	}
 	python := o.clients[at]
-	driver := filepath.Join(python.Folder, python.Command[len(python.Command)-1])
+	driver := filepath.Join(python.Directory, python.Command[len(python.Command)-1])
 	var (
 		mu    sync.Mutex
 		group sync.WaitGroup
@@ -47,16 +47,16 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 		if !only.MatchString(b.scenario) {
 			continue
 		}
-		folder, err := os.MkdirTemp("", "conformance-bug")
+		directory, err := os.MkdirTemp("", "conformance-bug")
 		if err != nil {
 			return 0, 0, err
 		}
-		defer os.RemoveAll(folder)
-		if err := b.plant(filepath.Dir(driver), folder); err != nil {
+		defer os.RemoveAll(directory)
+		if err := b.plant(filepath.Dir(driver), directory); err != nil {
 			return 0, 0, err
 		}
 		spoiled := python
-		spoiled.Environment = []string{"PYTHONPATH=" + folder}
+		spoiled.Environment = []string{"PYTHONPATH=" + directory}
 		s := all[slices.IndexFunc(all, func(s scenario) bool { return s.Name == b.scenario })]
 		group.Go(func() {
 			var sound, broken error
@@ -84,12 +84,12 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 	return passed, failed, nil
 }
 
-// plant copies the package into a folder, and adds the bug.
-func (b bug) plant(client, folder string) error {
-	if err := os.CopyFS(folder, os.DirFS(filepath.Join(client, "src"))); err != nil {
+// plant copies the package into a directory, and adds the bug.
+func (b bug) plant(client, directory string) error {
+	if err := os.CopyFS(directory, os.DirFS(filepath.Join(client, "src"))); err != nil {
 		return err
 	}
-	file := filepath.Join(folder, "tenure", b.file)
+	file := filepath.Join(directory, "tenure", b.file)
 	text, err := os.ReadFile(file)
 	if err != nil {
 		return err

@@ -1,4 +1,4 @@
-"""Members and agents of Tenure, or servers of the real Consul, for the tests in this folder.
+"""Members and agents of Tenure, or servers of the real Consul, for the tests in this directory.
 
     with Cluster(3) as cluster:     # or Consul(3)
         cluster.leader().put("/v1/kv/a", b"1")

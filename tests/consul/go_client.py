@@ -30,13 +30,13 @@ PROCESSES = 8
 OPEN_FILES = 700
 
 
-def run(folder, test):
+def run(directory, test):
     """Returns the output of a test that failed, or None."""
-    command = [f"{folder}/api.test", "-test.v", "-test.timeout=3m", f"-test.run=^{test}$"]
-    environment = {**os.environ, "PATH": f"{folder}:{os.environ['PATH']}", "TMPDIR": folder}
+    command = [f"{directory}/api.test", "-test.v", "-test.timeout=3m", f"-test.run=^{test}$"]
+    environment = {**os.environ, "PATH": f"{directory}:{os.environ['PATH']}", "TMPDIR": directory}
     with tempfile.TemporaryFile("w+", errors="replace") as log:
         process = subprocess.Popen(
-            command, cwd=folder, env=environment, stdout=log, stderr=log, start_new_session=True
+            command, cwd=directory, env=environment, stdout=log, stderr=log, start_new_session=True
         )
         status = process.wait()
         # A test that panics leaves its server running.
@@ -53,9 +53,9 @@ def main():
     parser.add_argument("--only", default=".*", help="run the tests whose whole name matches this")
     options = parser.parse_args()
     left_out = set(re.findall(r"^- (\w+)", (HERE / "go_client.txt").read_text(), re.MULTILINE))
-    with tempfile.TemporaryDirectory() as folder:
-        os.symlink(os.path.abspath(os.environ["TENURE"]), f"{folder}/consul")
-        program, package = f"{folder}/api.test", "github.com/hashicorp/consul/api"
+    with tempfile.TemporaryDirectory() as directory:
+        os.symlink(os.path.abspath(os.environ["TENURE"]), f"{directory}/consul")
+        program, package = f"{directory}/api.test", "github.com/hashicorp/consul/api"
         subprocess.run(["go", "test", "-c", "-vet=off", "-o", program, package], cwd=HERE, check=True)
         tests = subprocess.check_output([program, "-test.list", GROUPS], text=True).split()
         assert left_out <= set(tests), f"unknown tests in go_client.txt: {left_out - set(tests)}"
@@ -64,7 +64,7 @@ def main():
         resource.setrlimit(resource.RLIMIT_NOFILE, (OPEN_FILES, OPEN_FILES))
         failed = 0
         with ThreadPoolExecutor(PROCESSES) as pool:
-            for test, output in zip(tests, pool.map(lambda test: run(folder, test), tests)):
+            for test, output in zip(tests, pool.map(lambda test: run(directory, test), tests)):
                 if output is None:
                     print("ok  ", test, flush=True)
                     continue

@@ -20,7 +20,7 @@ def fill(server):
     """Writes keys, a held lock, external nodes and a service of the server's own agent."""
     rng = random.Random(1)
     for key, value, flags in [
-        ("plain", b"text", 0), ("empty", b"", 0), ("folder/", b"", 0), ("flags", b"1", 2**64 - 1),
+        ("plain", b"text", 0), ("empty", b"", 0), ("directory/", b"", 0), ("flags", b"1", 2**64 - 1),
         ("binary", bytes(range(256)), 42), ("a b#c", b"1", 0), ("a%2Fb", b"2", 0), ("ü", b"3", 0),
         *((f"large/{n}", rng.randbytes(512 * 1024), n) for n in range(5)),
     ]:

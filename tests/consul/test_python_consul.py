@@ -18,11 +18,11 @@ def test_keys(client):
     assert client.kv.get("keys/a")[1] is None
     assert client.kv.put("keys/a", b"\x00\xff", flags=7, cas=0)
     assert not client.kv.put("keys/a", "again", cas=0)
-    assert client.kv.put("keys/sub folder/\u00e4", None)
+    assert client.kv.put("keys/sub directory/\u00e4", None)
     entry = client.kv.get("keys/a", consistency="consistent")[1]
     assert (entry["Value"], entry["Flags"]) == (b"\x00\xff", 7)
     assert [it["Value"] for it in client.kv.get("keys", recurse=True)[1]] == [b"\x00\xff", None]
-    assert client.kv.get("keys/", keys=True, separator="/")[1] == ["keys/a", "keys/sub folder/"]
+    assert client.kv.get("keys/", keys=True, separator="/")[1] == ["keys/a", "keys/sub directory/"]
     assert not client.kv.delete("keys/a", cas=entry["ModifyIndex"] + 1)
     assert client.kv.delete("keys", recurse=True)
     assert client.kv.get("keys", recurse=True)[1] is None

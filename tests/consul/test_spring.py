@@ -1,6 +1,6 @@
 """Instances of a Spring Boot service register, find each other, and leave.
 
-JARS is a folder with the packages that spring/pom.xml lists.
+JARS is a directory with the packages that spring/pom.xml lists.
 """
 
 import os

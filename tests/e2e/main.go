@@ -2,7 +2,7 @@
 //
 // These tests start, stop and kill real members, and call them with the real etcdctl. They use
 // fixed ports, so each runs in its own network namespace, which requires root. Several run in
-// parallel. Run this command in its folder; see tests/etcd/README.md.
+// parallel. Run this command in its directory; see tests/etcd/README.md.
 package main
 
 import (
@@ -36,7 +36,7 @@ var sample = []string{
 }
 
 type settings struct {
-	binary, folder, bins string
+	binary, directory, bins string
 	minimal              bool
 }
 
@@ -51,12 +51,12 @@ type outcome struct {
 
 func main() {
 	etcd := flag.String("etcd", os.Getenv("ETCD"), "program to test: the path of etcd, or of a program that accepts its flags (env ETCD)")
-	tools := flag.String("tools", os.Getenv("ETCD_TOOLS"), "folder with the real etcdctl and etcdutl (env ETCD_TOOLS)")
+	tools := flag.String("tools", os.Getenv("ETCD_TOOLS"), "directory with the real etcdctl and etcdutl (env ETCD_TOOLS)")
 	only := flag.String("only", "", "run only the tests whose name matches")
 	isSample := flag.Bool("sample", false, "run the fixed sample")
 	minimal := flag.Bool("minimal", false, "skip clusters whose members create their own certificates")
 	jobs := flag.Int("jobs", 3, "number of parallel tests")
-	keep := flag.String("logs", "", "folder for the output of each test [default: a new one, which is deleted if all tests pass]")
+	keep := flag.String("logs", "", "directory for the output of each test [default: a new one, which is deleted if all tests pass]")
 	flag.Parse()
 	code, err := run(*etcd, *tools, *only, *keep, *isSample, *minimal, *jobs)
 	if err != nil {
@@ -148,11 +148,11 @@ func run(etcd, tools, only, keep string, isSample, minimal bool, jobs int) (int,
 	return 0, nil
 }
 
-// prepare builds the tests, and creates a folder with the three programs under the names that the
-// tests use.
+// prepare builds the tests, and creates a directory with the three programs under the names that
+// the tests use.
 func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 	if etcd == "" || tools == "" {
-		return settings{}, errors.New("set -etcd to the program to test, and -tools to the folder with etcdctl and etcdutl")
+		return settings{}, errors.New("set -etcd to the program to test, and -tools to the directory with etcdctl and etcdutl")
 	}
 	tools, err := filepath.Abs(tools)
 	if err != nil {
@@ -165,12 +165,12 @@ func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 	if err := build.Run(); err != nil {
 		return s, fmt.Errorf("building %s: %w", pkg, err)
 	}
-	folder, err := exec.Command("go", "list", "-tags", "e2e", "-test", "-f", "{{.Dir}}", pkg).Output()
+	directory, err := exec.Command("go", "list", "-tags", "e2e", "-test", "-f", "{{.Dir}}", pkg).Output()
 	if err != nil {
 		return s, fmt.Errorf("finding %s: %w", pkg, err)
 	}
-	theirs, _, _ := strings.Cut(string(folder), "\n")
-	if s.folder, err = privateFixtures(scratch, theirs); err != nil {
+	theirs, _, _ := strings.Cut(string(directory), "\n")
+	if s.directory, err = privateFixtures(scratch, theirs); err != nil {
 		return s, err
 	}
 	if err := os.Mkdir(s.bins, 0o755); err != nil {
@@ -199,11 +199,11 @@ func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 	return s, os.WriteFile(filepath.Join(s.bins, "etcd"), []byte(script), 0o755)
 }
 
-// privateFixtures copies the certificates next to a package, and returns the folder in which to run
-// it. In the module, everyone can read the keys, and a member refuses such keys.
+// privateFixtures copies the certificates next to a package, and returns the directory in which to
+// run it. In the module, everyone can read the keys, and a member refuses such keys.
 func privateFixtures(scratch, theirs string) (string, error) {
-	folder, fixtures := filepath.Join(scratch, "tests", "common"), filepath.Join(scratch, "tests", "fixtures")
-	if err := os.MkdirAll(folder, 0o755); err != nil {
+	directory, fixtures := filepath.Join(scratch, "tests", "common"), filepath.Join(scratch, "tests", "fixtures")
+	if err := os.MkdirAll(directory, 0o755); err != nil {
 		return "", err
 	}
 	if err := os.CopyFS(fixtures, os.DirFS(filepath.Join(theirs, "..", "fixtures"))); err != nil {
@@ -215,7 +215,7 @@ func privateFixtures(scratch, theirs string) (string, error) {
 			err = os.Chmod(key, 0o600)
 		}
 	}
-	return folder, err
+	return directory, err
 }
 
 // starter is the script that the tests start as etcd. With --peer-auto-tls, etcd accepts any
@@ -265,7 +265,7 @@ func one(ctx context.Context, s settings, name, log string) outcome {
 	cmd := exec.CommandContext(ctx, "sh", "-c", `ip link set lo up && exec nice -n -15 "$@"`, "sh", s.binary, "-bin-dir", s.bins, "-test.v",
 		"-test.timeout", "19m", "-test.run", "^"+name+"$")
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: syscall.CLONE_NEWNET | syscall.CLONE_NEWPID, Pdeathsig: syscall.SIGKILL}
-	cmd.Dir = s.folder
+	cmd.Dir = s.directory
 	cmd.Env = append(os.Environ(), fmt.Sprintf("E2E_TEST_MINIMAL=%t", s.minimal))
 	out, err := os.Create(log)
 	if err != nil {

@@ -1,6 +1,6 @@
 """A small, ordinary Django shop, which does not know about the gate.
 
-Run it in this folder with `gunicorn --bind 127.0.0.1:PORT shop:application`. TLS ends in front of
+Run it in this directory with `gunicorn --bind 127.0.0.1:PORT shop:application`. TLS ends in front of
 it, so it trusts `X-Forwarded-Proto`. Its forms have Django's CSRF tokens.
 """
 

@@ -142,7 +142,7 @@ require (
 	sigs.k8s.io/yaml v1.6.0 // indirect
 )
 
-// The module names its parts by folders that its package does not have. They are published as modules of the same release.
+// The module names its parts by directories that its package does not have. They are published as modules of the same release.
 replace (
 	k8s.io/api => k8s.io/api v0.37.2
 	k8s.io/apiextensions-apiserver => k8s.io/apiextensions-apiserver v0.37.2

@@ -1,7 +1,7 @@
 """Fixtures for the tests of the page: members with traffic, and browsers that fail the test on any error.
 
-`TENURE` is the path of the binary, and `PAGE_SHOTS` a folder for screenshots. With `PAGE_FILES`, the page is
-read from that folder instead of the binary, so changes to `web/` need no build. The exception is `live.js`,
+`TENURE` is the path of the binary, and `PAGE_SHOTS` a directory for screenshots. With `PAGE_FILES`, the page is
+read from that directory instead of the binary, so changes to `web/` need no build. The exception is `live.js`,
 because tests cannot replace the code of a shared worker.
 """
 

@@ -8,24 +8,24 @@ import tempfile
 from launch import reserve_port, until
 
 CONFIG = """
-daemon off; master_process off; pid {folder}/pid; error_log {folder}/errors; {user}
+daemon off; master_process off; pid {directory}/pid; error_log {directory}/errors; {user}
 events {{}}
 http {{
   access_log off;
-  client_body_temp_path {folder}/body; proxy_temp_path {folder}/proxy; fastcgi_temp_path {folder}/fastcgi;
-  uwsgi_temp_path {folder}/uwsgi; scgi_temp_path {folder}/scgi;
+  client_body_temp_path {directory}/body; proxy_temp_path {directory}/proxy; fastcgi_temp_path {directory}/fastcgi;
+  uwsgi_temp_path {directory}/uwsgi; scgi_temp_path {directory}/scgi;
   {servers}
 }}
 """
 
 
 class Proxy:
-    """`servers` are server blocks of nginx. `{port}` becomes a free port, and `{folder}` a folder with `cert` and `key` if `tls` is set."""
+    """`servers` are server blocks of nginx. `{port}` becomes a free port, and `{directory}` a directory with `cert` and `key` if `tls` is set."""
 
     def __init__(self, servers, tls=False):
         self.port = reserve_port()
-        self.folder = tempfile.TemporaryDirectory(prefix="tenure-proxy-")
-        folder = pathlib.Path(self.folder.name)
+        self.directory = tempfile.TemporaryDirectory(prefix="tenure-proxy-")
+        directory = pathlib.Path(self.directory.name)
         if tls:
             subprocess.run(
                 [
@@ -42,21 +42,21 @@ class Proxy:
                     "-subj",
                     "/CN=localhost",
                     "-keyout",
-                    folder / "key",
+                    directory / "key",
                     "-out",
-                    folder / "cert",
+                    directory / "cert",
                 ],
                 check=True,
                 capture_output=True,
             )
-        servers = servers.replace("{port}", str(self.port)).replace("{folder}", str(folder))
-        user = "user root;" if folder.owner() == "root" else ""
-        (folder / "conf").write_text(CONFIG.format(folder=folder, servers=servers, user=user))
-        self.process = subprocess.Popen(["nginx", "-p", folder, "-c", folder / "conf"], stderr=subprocess.DEVNULL)
-        until(self.answers, f"nginx to listen; see {folder}/errors")
+        servers = servers.replace("{port}", str(self.port)).replace("{directory}", str(directory))
+        user = "user root;" if directory.owner() == "root" else ""
+        (directory / "conf").write_text(CONFIG.format(directory=directory, servers=servers, user=user))
+        self.process = subprocess.Popen(["nginx", "-p", directory, "-c", directory / "conf"], stderr=subprocess.DEVNULL)
+        until(self.answers, f"nginx to listen; see {directory}/errors")
 
     def answers(self):
-        assert self.process.poll() is None, pathlib.Path(self.folder.name, "errors").read_text()
+        assert self.process.poll() is None, pathlib.Path(self.directory.name, "errors").read_text()
         with socket.socket() as one:
             return one.connect_ex(("127.0.0.1", self.port)) == 0
 
@@ -66,7 +66,7 @@ class Proxy:
     def __exit__(self, *_):
         self.process.terminate()
         self.process.wait()
-        self.folder.cleanup()
+        self.directory.cleanup()
 
 
 def below(member, prefix="/ops/tenure/", more="", listen=""):

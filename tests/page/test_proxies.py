@@ -101,7 +101,7 @@ def test_below_a_prefix_with_tls(cluster, front, browser):
     """nginx with its defaults sends the member's address as `Host`, so no flag is necessary. Without TLS: test_meaning.py."""
     name = "below/a/prefix"
     cluster.hold(name)
-    certificate = "ssl_certificate {folder}/cert; ssl_certificate_key {folder}/key;"
+    certificate = "ssl_certificate {directory}/cert; ssl_certificate_key {directory}/key;"
     port = front(below(cluster.members[0], more=certificate, listen=" ssl"), tls=True).port
     url = f"https://127.0.0.1:{port}/ops/tenure/"
     context = browser.context(ignore_https_errors=True)
@@ -239,7 +239,7 @@ def test_a_member_that_restarts_behind_a_proxy(far, front, browser):
 
 
 LOGIN = """server {{ listen 127.0.0.1:{{port}}; default_type text/html;
-  location / {{ if (-f {{folder}}/ended) {{ return {answer}; }} proxy_pass http://{member}; }}
+  location / {{ if (-f {{directory}}/ended) {{ return {answer}; }} proxy_pass http://{member}; }}
   location = /login {{ return 200 "<form>Sign in</form>"; }} }}"""
 
 
@@ -250,7 +250,7 @@ def test_the_login_of_a_proxy_ends(answer, member, front, browser):
     # As with most proxies, the open stream continues, and only new requests need a login.
     proxy = front(LOGIN.format(answer=answer, member=member.endpoint))
     page = browser.open(f"http://127.0.0.1:{proxy.port}/", "locks")
-    ended = pathlib.Path(proxy.folder.name, "ended")
+    ended = pathlib.Path(proxy.directory.name, "ended")
     ended.touch()
     again = page.locator("#trouble").get_by_role("button", name="Log in again")
     expect(again).to_be_visible()

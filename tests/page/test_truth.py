@@ -206,7 +206,7 @@ def test_those_who_wait_for_each_other(cluster, person):
         cluster.call("sessions:end", id=mover)
 
 
-def test_keys_that_look_like_folders(cluster, person):
+def test_keys_that_look_like_directories(cluster, person):
     """`foo`, `/foo`, `foo/` and `foo/bar` are four keys. `foo` shows its value and the keys under it."""
     keys = ["foo", "/foo", "foo/", "foo/bar"]
     for key in keys:

@@ -1,7 +1,7 @@
 """What the tests of applications share: servers, processes that end with the test, and waiting.
 
 The first argument of each test is the number of members of Tenure, or `zookeeper` to run it on the
-real server, whose jars are in the folder ZOOKEEPER.
+real server, whose jars are in the directory ZOOKEEPER.
 """
 
 import contextlib
@@ -32,7 +32,7 @@ class Setup:
         servers = sys.argv[1] if len(sys.argv) > 1 else "1"
         self.logs = set()
         with contextlib.ExitStack() as self.stack:
-            self.folder = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-application-"))
+            self.directory = self.stack.enter_context(tempfile.TemporaryDirectory(prefix="tenure-application-"))
             self.write("log4j.properties", LOG4J)
             self.servers = self.stack.enter_context(ZooKeeper() if servers == "zookeeper" else Cluster(int(servers)))
             self.members = [self.servers] if servers == "zookeeper" else self.servers.members
@@ -46,22 +46,22 @@ class Setup:
         self.stack.__exit__(failure, *details)
 
     def write(self, name, text):
-        """Writes a file into the folder of the test, and returns its path."""
-        path = f"{self.folder}/{name}"
+        """Writes a file into the directory of the test, and returns its path."""
+        path = f"{self.directory}/{name}"
         os.makedirs(os.path.dirname(path), exist_ok=True)
         with open(path, "w") as file:
             file.write(text)
         return path
 
     def read(self, name):
-        with open(f"{self.folder}/{name}", errors="replace") as file:
+        with open(f"{self.directory}/{name}", errors="replace") as file:
             return file.read()
 
     def start(self, name, command, **more):
         """Starts a process. Its output goes to NAME.log, unless `more` redirects it."""
         self.logs.add(f"{name}.log")
-        with open(f"{self.folder}/{name}.log", "a") as log:
-            process = subprocess.Popen(command, **{"stdout": log, "stderr": log, "cwd": self.folder, **more})
+        with open(f"{self.directory}/{name}.log", "a") as log:
+            process = subprocess.Popen(command, **{"stdout": log, "stderr": log, "cwd": self.directory, **more})
         self.stack.callback(kill, process)
         return process
 
@@ -81,7 +81,7 @@ class Setup:
 
 
 def java(*args):
-    """The command for a Java program with the packages in JARS, and the files in the test's folder."""
+    """The command for a Java program with the packages in JARS, and the files in the test's directory."""
     return ["java", *LIGHT, "-Dlog4j2.level=info", "-cp", f".:{os.environ['JARS']}/*", *args]
 
 

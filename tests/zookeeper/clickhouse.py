@@ -15,8 +15,8 @@ CONFIG = """<yandex>
   <http_port>{http}</http_port><tcp_port>{tcp}</tcp_port>
   <interserver_http_host>127.0.0.1</interserver_http_host><interserver_http_port>{between}</interserver_http_port>
   <listen_host>127.0.0.1</listen_host>
-  <path>{folder}/data/</path><tmp_path>{folder}/tmp/</tmp_path><user_files_path>{folder}/files/</user_files_path>
-  <users_config>{folder}/users.xml</users_config>
+  <path>{directory}/data/</path><tmp_path>{directory}/tmp/</tmp_path><user_files_path>{directory}/files/</user_files_path>
+  <users_config>{directory}/users.xml</users_config>
   <default_profile>default</default_profile><default_database>default</default_database>
   <mark_cache_size>100000000</mark_cache_size>
   <zookeeper>{members}<session_timeout_ms>6000</session_timeout_ms></zookeeper>
@@ -31,8 +31,8 @@ class Replica:
         self.http, tcp, between = reserve_port(), reserve_port(), reserve_port()
         member = "<node><host>{}</host><port>{}</port></node>".format
         members = "".join(member(*address.split(":")) for address in setup.addresses.split(","))
-        folder = f"{setup.folder}/{name}"
-        config = CONFIG.format(folder=folder, http=self.http, tcp=tcp, between=between, members=members)
+        directory = f"{setup.directory}/{name}"
+        config = CONFIG.format(directory=directory, http=self.http, tcp=tcp, between=between, members=members)
         self.config = setup.write(f"{name}/config.xml", config)
         setup.write(f"{name}/users.xml", USERS)
         self.run()

@@ -2,7 +2,7 @@
 
     differential.py [--seeds N] [--first SEED]
 
-TENURE is the path of the tenure binary, and ZOOKEEPER the folder with the jars of ZooKeeper. To use
+TENURE is the path of the tenure binary, and ZOOKEEPER the directory with the jars of ZooKeeper. To use
 servers that run already, set --zookeeper and --tenure to their addresses.
 
 Each seed is a program of requests on several sessions, some of them sent without waiting for the

@@ -2,7 +2,7 @@
 
     load.py [--seconds N]
 
-TENURE is the path of a tenure binary, best a release build, and ZOOKEEPER the folder with the jars of
+TENURE is the path of a tenure binary, best a release build, and ZOOKEEPER the directory with the jars of
 ZooKeeper. Every client waits for an answer before its next request. What counts is the processor time
 of the server, because the clients run on the same machine.
 """

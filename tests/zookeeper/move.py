@@ -2,7 +2,7 @@
 
     move.py [--nodes N] [--only TEST]
 
-TENURE is the path of the tenure binary, and ZOOKEEPER the folder with the jars of ZooKeeper.
+TENURE is the path of the tenure binary, and ZOOKEEPER the directory with the jars of ZooKeeper.
 
 With --nodes, it runs the slow tests instead: a client that never stops, and a tree with N nodes of
 256 bytes. For that tree it prints how long the writers had to pause.
@@ -253,12 +253,12 @@ class Proxy:
 
 
 class Migration:
-    """The command, and the member whose folder it writes."""
+    """The command, and the member whose directory it writes."""
 
-    def __init__(self, source, *flags, login=LOGIN, folder=None):
+    def __init__(self, source, *flags, login=LOGIN, directory=None):
         self.member, self.lines, self.text = Member(), queue.Queue(), ""
-        self.folder = folder or self.member.data
-        command = [TENURE, "migrate", "from-zookeeper", source, "--name", "n0", "--data-dir", self.folder]
+        self.directory = directory or self.member.data
+        command = [TENURE, "migrate", "from-zookeeper", source, "--name", "n0", "--data-dir", self.directory]
         command += [*flags, *(["--login", login] if login else [])]
         output = {"stdout": subprocess.PIPE, "stderr": subprocess.STDOUT, "text": True}
         self.process = subprocess.Popen(command, env=environment(), **output)
@@ -286,7 +286,7 @@ class Migration:
     def ends(self, code, *phrases):
         self.await_line(None)
         assert self.process.wait() == code and all(it in self.text for it in phrases), self.text
-        assert code == 0 or not os.path.exists(self.member.data), "it left a folder behind"
+        assert code == 0 or not os.path.exists(self.member.data), "it left a directory behind"
 
     def serve(self):
         return self.member.start().address
@@ -335,7 +335,7 @@ def the_copy_follows_writers_and_a_lost_connection(address):
         move.ends(0, "the copy equals the ZooKeeper", "ephemeral nodes (3)", "the quota of /live", "no `sasl` logins")
         assert seen.is_set() and "still written to" not in move.text, move.text
         wide = [line for line in move.text.splitlines() if len(line) > 80 and "127.0.0.1" not in line]
-        assert all(move.folder in line for line in wide), wide
+        assert all(move.directory in line for line in wide), wide
         ours = move.serve()
         assert_equal(tree(address), tree(ours))
         with Client(ours) as new:
@@ -420,7 +420,7 @@ def wrong_arguments_get_a_clear_error(address):
         (f"http://{address}", {}, 64, "is not the address of a ZooKeeper"),
         (f"{address}/missing", {}, 19, "has no node /missing"),
         (address, {"login": "ann"}, 64, "USER:PASSWORD"),
-        (address, {"folder": os.path.dirname(os.path.abspath(__file__))}, 64, "the folder is not empty"),
+        (address, {"directory": os.path.dirname(os.path.abspath(__file__))}, 64, "the directory is not empty"),
     ]:
         with Migration(source, **named) as move:
             move.ends(code, words)
@@ -480,7 +480,7 @@ def a_large_tree_moves(address, nodes):
             writers.await_more(300)
         stopped = time.monotonic()
         move.interrupt()
-        move.await_line("writing the folder")
+        move.await_line("writing the directory")
         compared = time.monotonic()
         move.ends(0, "the copy equals the ZooKeeper")
         written = time.monotonic()
@@ -488,7 +488,7 @@ def a_large_tree_moves(address, nodes):
         until(lambda: accepts_a_write(move.member.address), "the new member", patience)
         serves = time.monotonic()
         print(f"writes paused for {serves - stopped:.1f} s: {compared - stopped:.1f} s to compare,", end=" ")
-        print(f"{written - compared:.1f} s to write the folder, {serves - written:.1f} s to start", flush=True)
+        print(f"{written - compared:.1f} s to write the directory, {serves - written:.1f} s to start", flush=True)
         assert_equal(tree(address, "/large"), tree(move.member.address, "/large"))
 
 

@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
-/// For each crate: its layers of files and folders, how many imports may still lead to a higher
+/// For each crate: its layers of files and directories, how many imports may still lead to a higher
 /// layer, and how many files may need each other in a circle. The numbers may only fall.
 const CRATES: [(&str, &str, usize, usize); 4] =
     [("machine", MACHINE, 0, 0), ("server", SERVER, 0, 8), ("client", "", 0, 0), ("replica", "", 0, 8)];

@@ -23,21 +23,21 @@ func startPostgres(t *testing.T) (query func(string) string) {
 		t.Fatal("this test needs PostgreSQL: install it, or use `go test -skip Postgres`")
 	}
 	programs := installed[len(installed)-1]
-	folder, err := os.MkdirTemp("", "tenure-postgres-")
+	directory, err := os.MkdirTemp("", "tenure-postgres-")
 	check(t, err)
-	t.Cleanup(func() { os.RemoveAll(folder) })
+	t.Cleanup(func() { os.RemoveAll(directory) })
 	run := &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if os.Getuid() == 0 { // PostgreSQL refuses to run as root
 		who, err := user.Lookup("postgres")
 		check(t, err)
 		uid, _ := strconv.Atoi(who.Uid)
 		gid, _ := strconv.Atoi(who.Gid)
-		check(t, os.Chown(folder, uid, gid))
+		check(t, os.Chown(directory, uid, gid))
 		run.Credential = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 	}
 	start := func(name string, args ...string) *exec.Cmd {
 		command := exec.Command(filepath.Join(programs, name), args...)
-		command.Dir, command.SysProcAttr = folder, run
+		command.Dir, command.SysProcAttr = directory, run
 		return command
 	}
 	text, err := start("initdb", "-A", "trust", "-U", "postgres", "--no-sync", "-D", "data").CombinedOutput()
@@ -75,22 +75,22 @@ func startPostgres(t *testing.T) (query func(string) string) {
 
 func TestCronOncePostgres(t *testing.T) {
 	t.Parallel()
-	query, folder := startPostgres(t), t.TempDir()
+	query, directory := startPostgres(t), t.TempDir()
 	build := exec.Command("sh", "-c", `go vet . && go build -o "$0" .`, binaries)
 	build.Dir = "cron-once-postgres"
 	if text, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("%v: %s", err, text)
 	}
 	query("create table report (day text, sold int)")
-	sales := filepath.Join(folder, "sales.log")
+	sales := filepath.Join(directory, "sales.log")
 	check(t, os.WriteFile(sales, []byte("a book\n"), 0o644))
 
-	first := startHeld(t, folder, "cron-once-postgres", "monday")
-	begun(t, folder, "counts.log")
+	first := startHeld(t, directory, "cron-once-postgres", "monday")
+	begun(t, directory, "counts.log")
 	check(t, first.Process.Signal(syscall.SIGSTOP))
 	check(t, os.WriteFile(sales, []byte("a book\na pen\n"), 0o644))
-	second := startHeld(t, folder, "cron-once-postgres", "monday")
-	eventually(t, "the second one counts", func() bool { return len(lines(folder, "counts.log")) == 2 })
+	second := startHeld(t, directory, "cron-once-postgres", "monday")
+	eventually(t, "the second one counts", func() bool { return len(lines(directory, "counts.log")) == 2 })
 	check(t, first.Process.Signal(syscall.SIGCONT)) // it wakes up before the second one has written
 	first.release()
 	first.end(t)
@@ -102,7 +102,7 @@ func TestCronOncePostgres(t *testing.T) {
 
 	// A machine has died after its commit, but before it completed its attempt.
 	query("insert into tenure_once (idempotency_key) values ('total/tuesday')")
-	third := start(t, folder, "cron-once-postgres", "tuesday")
+	third := start(t, directory, "cron-once-postgres", "tuesday")
 	third.end(t)
 	if got := query("select * from report"); got != "monday|2" {
 		t.Fatalf("%s after %s", got, third.says())

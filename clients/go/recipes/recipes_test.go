@@ -58,7 +58,7 @@ func prepared(m *testing.M) (int, error) {
 	return m.Run(), nil
 }
 
-// program is a running recipe. Several can share a folder.
+// program is a running recipe. Several can share a directory.
 type program struct {
 	*exec.Cmd
 	mu    sync.Mutex
@@ -79,9 +79,9 @@ func (p *program) says() string {
 	return p.text.String()
 }
 
-func start(t *testing.T, folder, recipe string, args ...string) *program {
+func start(t *testing.T, directory, recipe string, args ...string) *program {
 	t.Helper()
-	p := startHeld(t, folder, recipe, args...)
+	p := startHeld(t, directory, recipe, args...)
 	p.release()
 	return p
 }
@@ -89,10 +89,10 @@ func start(t *testing.T, folder, recipe string, args ...string) *program {
 func (p *program) release() { p.input.Close() }
 
 // startHeld starts a recipe that stays in its first call of package world until release.
-func startHeld(t *testing.T, folder, recipe string, args ...string) *program {
+func startHeld(t *testing.T, directory, recipe string, args ...string) *program {
 	t.Helper()
 	p := &program{Cmd: exec.Command(filepath.Join(binaries, recipe), args...), ended: make(chan error, 1)}
-	p.Dir, p.Stdout, p.Stderr = folder, p, p
+	p.Dir, p.Stdout, p.Stderr = directory, p, p
 	var err error
 	p.input, err = p.StdinPipe()
 	check(t, err)
@@ -139,35 +139,35 @@ func eventually(t *testing.T, what string, happened func() bool) {
 	t.Fatalf("not in %v: %s", member.Timeout, what)
 }
 
-// lines are those of a file in a folder.
-func lines(folder, file string) []string {
-	text, _ := os.ReadFile(filepath.Join(folder, file))
+// lines are those of a file in a directory.
+func lines(directory, file string) []string {
+	text, _ := os.ReadFile(filepath.Join(directory, file))
 	return strings.Fields(strings.ReplaceAll(string(text), " ", "_"))
 }
 
-func begun(t *testing.T, folder, file string) {
+func begun(t *testing.T, directory, file string) {
 	t.Helper()
-	eventually(t, file+" has a line", func() bool { return len(lines(folder, file)) > 0 })
+	eventually(t, file+" has a line", func() bool { return len(lines(directory, file)) > 0 })
 }
 
 func TestChargeOnce(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
-	first := startHeld(t, folder, "charge-once", "43")
-	begun(t, folder, "charges.log")
+	directory := t.TempDir()
+	first := startHeld(t, directory, "charge-once", "43")
+	begun(t, directory, "charges.log")
 	first.kill(t)
 	for range 2 {
-		again := start(t, folder, "charge-once", "43")
+		again := start(t, directory, "charge-once", "43")
 		again.end(t)
-		if again.says() != "receipt for order 43 <nil>\n" || len(lines(folder, "charges.log")) != 1 {
-			t.Fatal(again.says(), lines(folder, "charges.log"))
+		if again.says() != "receipt for order 43 <nil>\n" || len(lines(directory, "charges.log")) != 1 {
+			t.Fatal(again.says(), lines(directory, "charges.log"))
 		}
 	}
 }
 
 func TestChargeOnceHTTP(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	address := member.Reserve()
 	pay := func() string {
 		ask, err := http.NewRequest("POST", "http://"+address+"/orders/43", nil)
@@ -182,44 +182,44 @@ func TestChargeOnceHTTP(t *testing.T) {
 		text, _ := io.ReadAll(answer.Body)
 		return string(text)
 	}
-	first := startHeld(t, folder, "charge-once-http", address)
+	first := startHeld(t, directory, "charge-once-http", address)
 	go func() {
-		for pay() == "" && len(lines(folder, "charges.log")) == 0 {
+		for pay() == "" && len(lines(directory, "charges.log")) == 0 {
 			time.Sleep(20 * time.Millisecond)
 		}
 	}()
-	begun(t, folder, "charges.log")
+	begun(t, directory, "charges.log")
 	first.kill(t)
-	start(t, folder, "charge-once-http", address)
+	start(t, directory, "charge-once-http", address)
 	eventually(t, "the customer has the receipt", func() bool { return pay() == "receipt for order 43" })
-	if charges := lines(folder, "charges.log"); len(charges) != 1 {
+	if charges := lines(directory, "charges.log"); len(charges) != 1 {
 		t.Fatal(charges)
 	}
 }
 
 func TestCronOnce(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
-	first := startHeld(t, folder, "cron-once", "monday")
-	begun(t, folder, "reports.log")
+	directory := t.TempDir()
+	first := startHeld(t, directory, "cron-once", "monday")
+	begun(t, directory, "reports.log")
 	first.kill(t)
-	second, third := start(t, folder, "cron-once", "monday"), start(t, folder, "cron-once", "monday")
+	second, third := start(t, directory, "cron-once", "monday"), start(t, directory, "cron-once", "monday")
 	second.end(t)
 	third.end(t)
-	if reports := lines(folder, "reports.log"); len(reports) != 2 { // one was interrupted
+	if reports := lines(directory, "reports.log"); len(reports) != 2 { // one was interrupted
 		t.Fatal(reports)
 	}
 }
 
 func TestWorkerPool(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
-	first := startHeld(t, folder, "worker-pool")
+	directory := t.TempDir()
+	first := startHeld(t, directory, "worker-pool")
 	id, err := client.Enqueue(t.Context(), "mails", []byte("ada@example.org"))
 	check(t, err)
-	begun(t, folder, "mails.log")
+	begun(t, directory, "mails.log")
 	first.kill(t)
-	next := start(t, folder, "worker-pool")
+	next := start(t, directory, "worker-pool")
 	eventually(t, "the job is done", func() bool {
 		var reply struct{ Job struct{ State string } }
 		check(t, client.Read(t.Context(), "jobs:get", tenure.Fields{"id": id}, &reply))
@@ -227,7 +227,7 @@ func TestWorkerPool(t *testing.T) {
 	})
 	check(t, next.Process.Signal(syscall.SIGTERM))
 	next.end(t)
-	mails := strings.Count(fmt.Sprint(lines(folder, "mails.log")), "ada@example.org")
+	mails := strings.Count(fmt.Sprint(lines(directory, "mails.log")), "ada@example.org")
 	if mails != 1 || !strings.Contains(next.says(), "stopped <nil>") {
 		t.Fatal(mails, next.says())
 	}
@@ -235,14 +235,14 @@ func TestWorkerPool(t *testing.T) {
 
 func TestWelcomeOnce(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
-	first := startHeld(t, folder, "welcome-once")
+	directory := t.TempDir()
+	first := startHeld(t, directory, "welcome-once")
 	_, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
 	check(t, err)
-	begun(t, folder, "edits.log")
+	begun(t, directory, "edits.log")
 	first.kill(t)
-	start(t, folder, "welcome-once")
-	eventually(t, "the job came twice", func() bool { return len(lines(folder, "edits.log")) == 2 })
+	start(t, directory, "welcome-once")
+	eventually(t, "the job came twice", func() bool { return len(lines(directory, "edits.log")) == 2 })
 	if credit, err := client.Counter("credit/ada").Get(t.Context()); err != nil || credit != 500 {
 		t.Fatal(credit, err)
 	}
@@ -250,20 +250,20 @@ func TestWelcomeOnce(t *testing.T) {
 
 func TestLiveSettings(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	publish := func(content string) {
 		check(t, client.Change(t.Context(), "configs:publish", tenure.Fields{"key": "app/limits", "content": content}, nil))
 	}
 	publish(`{"rate": 100}`)
-	app := start(t, folder, "live-settings")
+	app := start(t, directory, "live-settings")
 	eventually(t, "the first rate", func() bool { return strings.Contains(app.says(), "the rate is 100\n") })
 	publish(`{"rate": 200}`)
 	eventually(t, "the second rate", func() bool { return strings.Contains(app.says(), "the rate is 200\n") })
-	eventually(t, "it is kept", func() bool { return strings.Contains(fmt.Sprint(lines(folder, "limits.json")), "200") })
+	eventually(t, "it is kept", func() bool { return strings.Contains(fmt.Sprint(lines(directory, "limits.json")), "200") })
 	app.kill(t)
 
 	away := &program{Cmd: exec.Command(filepath.Join(binaries, "live-settings")), ended: make(chan error, 1)}
-	away.Dir, away.Stdout, away.Env = folder, away, append(os.Environ(), "TENURE_ENDPOINTS="+member.Reserve())
+	away.Dir, away.Stdout, away.Env = directory, away, append(os.Environ(), "TENURE_ENDPOINTS="+member.Reserve())
 	check(t, away.Start())
 	defer away.Process.Kill()
 	eventually(t, "it starts without a server", func() bool { return away.says() == "the rate is 200\n" })
@@ -271,16 +271,16 @@ func TestLiveSettings(t *testing.T) {
 
 func TestOneLeader(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	leads := func(name string) func() bool {
 		return func() bool { value, _, _ := client.WhoLeads(t.Context(), "scheduler"); return value == name }
 	}
-	ann := start(t, folder, "one-leader", "ann")
+	ann := start(t, directory, "one-leader", "ann")
 	eventually(t, "ann leads", leads("ann"))
-	bob := start(t, folder, "one-leader", "bob")
+	bob := start(t, directory, "one-leader", "bob")
 	ann.kill(t)
 	eventually(t, "bob leads", leads("bob"))
-	cleo := start(t, folder, "one-leader", "cleo")
+	cleo := start(t, directory, "one-leader", "cleo")
 	check(t, bob.Process.Signal(syscall.SIGTERM))
 	bob.end(t)
 	eventually(t, "cleo leads", leads("cleo"))
@@ -291,13 +291,13 @@ func TestOneLeader(t *testing.T) {
 
 func TestLeadSafely(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	address := func(want string) func() bool {
 		return func() bool { record, _ := client.Get(t.Context(), "address"); return record.Value == want }
 	}
-	ann := start(t, folder, "lead-safely", "ann")
+	ann := start(t, directory, "lead-safely", "ann")
 	eventually(t, "ann leads", address("ann:5432"))
-	start(t, folder, "lead-safely", "bob")
+	start(t, directory, "lead-safely", "bob")
 	check(t, ann.Process.Signal(syscall.SIGSTOP))
 	eventually(t, "bob leads", address("bob:5432"))
 	check(t, ann.Process.Signal(syscall.SIGCONT))
@@ -310,10 +310,10 @@ func TestLeadSafely(t *testing.T) {
 
 func TestLastSeat(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	check(t, client.CreatePool(t.Context(), "concert", 1))
-	first := startHeld(t, folder, "last-seat", "ann")
-	begun(t, folder, "payments.log")
+	first := startHeld(t, directory, "last-seat", "ann")
+	begun(t, directory, "payments.log")
 	first.kill(t) // her seat goes back
 	eventually(t, "the seat is free", func() bool {
 		seat, err := client.Reserve(context.Background(), "concert", 1)
@@ -321,7 +321,7 @@ func TestLastSeat(t *testing.T) {
 	})
 	var all []*program
 	for i := range 5 {
-		all = append(all, start(t, folder, "last-seat", fmt.Sprint("customer", i)))
+		all = append(all, start(t, directory, "last-seat", fmt.Sprint("customer", i)))
 	}
 	said := map[string]int{}
 	for _, buyer := range all {
@@ -335,12 +335,12 @@ func TestLastSeat(t *testing.T) {
 
 func TestWikiPage(t *testing.T) {
 	t.Parallel()
-	folder := t.TempDir()
+	directory := t.TempDir()
 	_, err := client.Put(t.Context(), "wiki/home", "Welcome.")
 	check(t, err)
-	ann := startHeld(t, folder, "wiki-page", "Ann")
-	begun(t, folder, "edits.log")
-	bob := start(t, folder, "wiki-page", "Bob")
+	ann := startHeld(t, directory, "wiki-page", "Ann")
+	begun(t, directory, "edits.log")
+	bob := start(t, directory, "wiki-page", "Bob")
 	bob.end(t)
 	ann.release()
 	ann.end(t)
@@ -376,7 +376,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 	}
 }
 
-// A new user has an empty folder, and follows the first steps in the README of the client.
+// A new user has an empty directory, and follows the first steps in the README of the client.
 func TestTheFirstMinute(t *testing.T) {
 	t.Parallel()
 	readme, err := os.ReadFile("../README.md")
@@ -388,10 +388,10 @@ func TestTheFirstMinute(t *testing.T) {
 		text, _, _ := strings.Cut(rest, "```")
 		return strings.ReplaceAll(text, "/path/to/tenure/clients/go", module)
 	}
-	folder := t.TempDir()
-	check(t, os.WriteFile(filepath.Join(folder, "main.go"), []byte(block("go")), 0o644))
+	directory := t.TempDir()
+	check(t, os.WriteFile(filepath.Join(directory, "main.go"), []byte(block("go")), 0o644))
 	shell := exec.Command("sh", "-ec", "go mod init example.com/nightly\n"+block("sh")+"go run .")
-	shell.Dir = folder
+	shell.Dir = directory
 	text, err := shell.CombinedOutput()
 	if err != nil || !strings.Contains(string(text), "held under token") {
 		t.Fatalf("%v: %s", err, text)

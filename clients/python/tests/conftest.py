@@ -55,16 +55,16 @@ def reserved() -> Iterator[str]:
 class Server:
     """A member. At a reserved address, it can be stopped and started again."""
 
-    def __init__(self, folder: Path, *flags: str, address: str = "127.0.0.1:0") -> None:
-        self.folder, self.address, self.flags = folder, address, flags
+    def __init__(self, directory: Path, *flags: str, address: str = "127.0.0.1:0") -> None:
+        self.directory, self.address, self.flags = directory, address, flags
         self.start()
 
     def start(self) -> None:
-        log = self.folder / "log"
+        log = self.directory / "log"
         with open(log, "wb") as out:
             self.process = subprocess.Popen(
                 [os.environ.get("TENURE", "tenure"), "serve", "--listen", self.address]
-                + ["--data-dir", str(self.folder / "data"), *self.flags],
+                + ["--data-dir", str(self.directory / "data"), *self.flags],
                 stdout=out,
                 stderr=out,
             )
@@ -108,10 +108,10 @@ def name() -> str:
 
 
 class Programs:
-    """Starts Python programs like a user, in their own folder."""
+    """Starts Python programs like a user, in their own directory."""
 
-    def __init__(self, folder: Path, address: str) -> None:
-        self.folder, self.started = folder, []  # type: Path, List[subprocess.Popen[str]]
+    def __init__(self, directory: Path, address: str) -> None:
+        self.directory, self.started = directory, []  # type: Path, List[subprocess.Popen[str]]
         path = os.pathsep.join(map(str, [HERE, HERE.parent / "recipes", HERE.parent / "src"]))
         self.environment: Dict[str, str] = {
             **os.environ,
@@ -128,7 +128,7 @@ class Programs:
         pipe = subprocess.PIPE
         program = subprocess.Popen(
             [sys.executable, *words],
-            cwd=self.folder,
+            cwd=self.directory,
             env={**self.environment, "TEST_ROLE": role},
             stdin=pipe,
             stdout=pipe,
@@ -144,11 +144,11 @@ class Programs:
 
     def resume(self, program: subprocess.Popen[str]) -> None:
         """Ends one pause of a program."""
-        (self.folder / f"resume-{program.pid}").touch()
+        (self.directory / f"resume-{program.pid}").touch()
         program.send_signal(signal.SIGCONT)
 
     def lines(self, file: str) -> List[str]:
-        path = self.folder / file
+        path = self.directory / file
         return path.read_text().splitlines() if path.exists() else []
 
 

@@ -234,7 +234,7 @@ def test_a_server_that_was_emptied_is_noticed(own_server: Server, name: str) -> 
     with tenure.Client(own_server.address) as client:
         client.put(name, "before")
         own_server.stop()
-        shutil.rmtree(own_server.folder / "data")
+        shutil.rmtree(own_server.directory / "data")
         own_server.start()
         with pytest.raises(tenure.Unknown, match=r"`lock`.*another cluster"):
             client.lock(name).acquire()
@@ -289,7 +289,7 @@ def test_it_needs_only_the_standard_library(programs: Programs, name: str) -> No
 
 
 def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
-    file = own_server.folder / "last"
+    file = own_server.directory / "last"
     with tenure.Client(own_server.address) as client:
         publish(client, name, '{"rate": 100}')
         client.settings(name, {"rate": 1}, file=file)

@@ -108,24 +108,24 @@ def postgres(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     """A new PostgreSQL server for the test and its programs."""
     installed = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
     assert installed, "this test needs PostgreSQL in /usr/lib/postgresql"
-    folder = tempfile.mkdtemp()
+    directory = tempfile.mkdtemp()
     who: Dict[str, Any] = {}
     if os.getuid() == 0:  # PostgreSQL refuses to run as root.
         who = {"user": "postgres", "group": "postgres"}
-        shutil.chown(folder, **who)
-    initdb = [f"{installed[-1]}/initdb", "-U", "postgres", "-A", "trust", "--no-sync", "-D", folder]
+        shutil.chown(directory, **who)
+    initdb = [f"{installed[-1]}/initdb", "-U", "postgres", "-A", "trust", "--no-sync", "-D", directory]
     subprocess.run(initdb, cwd="/", check=True, capture_output=True, **who)
-    # It listens only on a socket in its folder, so it needs no port.
-    serve = [f"{installed[-1]}/postgres", "-D", folder, "-k", folder, "-h", "", "-F"]
-    with open(f"{folder}/log", "wb") as log:
+    # It listens only on a socket in its directory, so it needs no port.
+    serve = [f"{installed[-1]}/postgres", "-D", directory, "-k", directory, "-h", "", "-F"]
+    with open(f"{directory}/log", "wb") as log:
         server = subprocess.Popen(serve, cwd="/", stderr=log, **who)
-    monkeypatch.setenv("PGHOST", folder)
+    monkeypatch.setenv("PGHOST", directory)
     monkeypatch.setenv("PGUSER", "postgres")
-    until(lambda: "ready to accept" in Path(folder, "log").read_text(), "PostgreSQL")
+    until(lambda: "ready to accept" in Path(directory, "log").read_text(), "PostgreSQL")
     yield
     server.send_signal(signal.SIGINT)
     server.wait()
-    shutil.rmtree(folder)
+    shutil.rmtree(directory)
 
 
 def test_cron_once_postgres(postgres: None, programs: Programs) -> None:
@@ -181,7 +181,7 @@ def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> No
 
 
 def test_welcome_once(programs: Programs, client: tenure.Client, name: str) -> None:
-    db = sqlite3.connect(programs.folder / "shop.db", timeout=SOON)
+    db = sqlite3.connect(programs.directory / "shop.db", timeout=SOON)
     db.execute("create table done (job text primary key)")
     db.execute("create table credit (customer text, cents int)")
     shorten_backoff(client, "customers")

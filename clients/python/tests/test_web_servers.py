@@ -52,7 +52,7 @@ def test_a_stream_arrives_at_once_and_is_stored_without_its_client(
                 first = response.readline()
                 if disconnects:
                     response.close()
-                (programs.folder / file).touch()
+                (programs.directory / file).touch()
                 assert disconnects or response.read() == b"more\n" * 100
             with send(port, file, name).getresponse() as again:
                 assert again.read() == first + b"more\n" * 100
@@ -62,11 +62,11 @@ def test_a_stream_arrives_at_once_and_is_stored_without_its_client(
 def test_django_finishes_a_view_without_its_client(programs: Programs, name: str) -> None:
     def retry_after_disconnect(user: str) -> bytes:
         with closing(send(port, "slow", user, user)):
-            until((programs.folder / "began").exists)
-        (programs.folder / "began").unlink()
+            until((programs.directory / "began").exists)
+        (programs.directory / "began").unlink()
         # When this is answered, the server has also noticed the disconnect.
         send(port, "no/route", user).getresponse().close()
-        (programs.folder / user).touch()
+        (programs.directory / user).touch()
         with send(port, "slow", user).getresponse() as response:
             return response.read()
 

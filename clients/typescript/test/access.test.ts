@@ -13,7 +13,7 @@ import { serve, until } from "./server.js";
 const run = promisify(execFile);
 
 test("users, passwords, namespaces and TLS", async () => {
-  const { address, folder: data, client } = await serve("--auto-tls");
+  const { address, directory: data, client } = await serve("--auto-tls");
   const { stdout: ca } = await run(process.env["TENURE"] as string, ["certs", "ca", "--data-dir", data]);
   const secure = new Client({ endpoints: address, tls: { ca } });
   await secure.put("colour", "blue");

@@ -12,31 +12,31 @@ import { serve } from "./server.js";
 
 const run = promisify(execFile);
 const root = join(import.meta.dirname, "../..");
-const folder = mkdtempSync(join(tmpdir(), "tenure-package-"));
-after(() => rmSync(folder, { recursive: true }));
+const directory = mkdtempSync(join(tmpdir(), "tenure-package-"));
+after(() => rmSync(directory, { recursive: true }));
 
-test("the package is installed into an empty folder, and the first program of its README runs", async () => {
+test("the package is installed into an empty directory, and the first program of its README runs", async () => {
   const { address } = await serve();
-  await run("npm", ["pack", "--ignore-scripts", "--pack-destination", folder], { cwd: root });
-  const file = readdirSync(folder).find((name) => name.endsWith(".tgz"));
-  writeFileSync(join(folder, "package.json"), "{}");
-  await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${file}`], { cwd: folder });
+  await run("npm", ["pack", "--ignore-scripts", "--pack-destination", directory], { cwd: root });
+  const file = readdirSync(directory).find((name) => name.endsWith(".tgz"));
+  writeFileSync(join(directory, "package.json"), "{}");
+  await run("npm", ["install", "--offline", "--no-audit", "--no-fund", `./${file}`], { cwd: directory });
   const program = /```js\n(.*?)```/s.exec(readFileSync(join(root, "README.md"), "utf8"))?.[1] ?? "";
   assert(program.includes("client.lock"));
-  writeFileSync(join(folder, "nightly.mjs"), program);
-  writeFileSync(join(folder, "nightly.mts"), program);
+  writeFileSync(join(directory, "nightly.mjs"), program);
+  writeFileSync(join(directory, "nightly.mts"), program);
   const env = { ...process.env, TENURE_ENDPOINTS: address };
-  await run(process.execPath, ["nightly.mjs"], { cwd: folder, env });
+  await run(process.execPath, ["nightly.mjs"], { cwd: directory, env });
   // Jest, and Node.js before 20.19, cannot `require` an ES module.
   const early = ["--no-experimental-require-module", "-e", 'new (require("tenure-client").Client)()'];
-  await run(process.execPath, early, { cwd: folder });
+  await run(process.execPath, early, { cwd: directory });
   // Older compilers and bundlers read these, and not `exports`.
-  const { main, types } = JSON.parse(readFileSync(join(folder, "node_modules/tenure-client/package.json"), "utf8"));
-  for (const file of [main, types]) accessSync(join(folder, "node_modules/tenure-client", file));
+  const { main, types } = JSON.parse(readFileSync(join(directory, "node_modules/tenure-client/package.json"), "utf8"));
+  for (const file of [main, types]) accessSync(join(directory, "node_modules/tenure-client", file));
   const strict = ["--strict", "--noEmit", "--target", "es2022", "--module", "nodenext", "--types", ""];
-  await run(join(root, "node_modules/.bin/tsc"), [...strict, "nightly.mts"], { cwd: folder });
+  await run(join(root, "node_modules/.bin/tsc"), [...strict, "nightly.mts"], { cwd: directory });
   const imports = 'import { Client } from "tenure-client"; import { tenureServer } from "tenure-client/testing";';
-  writeFileSync(join(folder, "old.cts"), `${imports} new Client(); tenureServer();`);
+  writeFileSync(join(directory, "old.cts"), `${imports} new Client(); tenureServer();`);
   const old = [...strict, "--module", "node16", "old.cts"];
-  await run(join(root, "node_modules/.bin/tsc"), old, { cwd: folder });
+  await run(join(root, "node_modules/.bin/tsc"), old, { cwd: directory });
 });

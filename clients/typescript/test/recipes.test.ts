@@ -16,11 +16,11 @@ import { nowhere, Program, reservePort, type Role, serve, soon, until, Way } fro
 const run = promisify(execFile);
 const { client, address } = await serve();
 const recipes = join(import.meta.dirname, "../../recipes");
-const folder = mkdtempSync(join(tmpdir(), "tenure-recipes-"));
-after(() => rmSync(folder, { recursive: true }));
+const directory = mkdtempSync(join(tmpdir(), "tenure-recipes-"));
+after(() => rmSync(directory, { recursive: true }));
 
 const start = (recipe: string, role: Role, name = "", env = {}) =>
-  new Program([join(recipes, `${recipe}.js`), name, "hello"], role, { TENURE_ENDPOINTS: address, ...env }, folder);
+  new Program([join(recipes, `${recipe}.js`), name, "hello"], role, { TENURE_ENDPOINTS: address, ...env }, directory);
 
 const lockOf = async (name: string) => (await client.read<any>("locks:get", { name })).lock;
 
@@ -36,7 +36,7 @@ const shortenBackoff = (queue: string) => client.change("queues:configure", { qu
 const lines = (file: string): string[] => {
   try {
     // A new file is empty until its first line is written.
-    return readFileSync(join(folder, file), "utf8").split("\n").filter(Boolean);
+    return readFileSync(join(directory, file), "utf8").split("\n").filter(Boolean);
   } catch {
     return [];
   }
@@ -56,19 +56,19 @@ const ask = async (sql: string) => (await (postgres ??= startPostgres()))(sql);
 async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   assert(existsSync(versions), `this test needs PostgreSQL in ${versions}`);
   const bin = join(versions, readdirSync(versions).sort().at(-1) as string, "bin");
-  const folder = mkdtempSync(join(tmpdir(), "tenure-postgres-"));
-  const options = { cwd: folder };
+  const directory = mkdtempSync(join(tmpdir(), "tenure-postgres-"));
+  const options = { cwd: directory };
   if (process.getuid?.() === 0) {
     // It does not run as root.
     const id = async (flag: string) => Number((await run("id", [flag, "postgres"])).stdout);
     const [uid, gid] = [await id("-u"), await id("-g")];
-    chownSync(folder, uid, gid);
+    chownSync(directory, uid, gid);
     Object.assign(options, { uid, gid });
   }
   const settings = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"];
   await run(join(bin, "initdb"), [...settings, "-D", "data"], options);
   // It listens only on a socket in its directory, so it needs no port.
-  const flags = ["-D", "data", "-h", "", "-p", "5432", "-c", "fsync=off", "-k", folder];
+  const flags = ["-D", "data", "-h", "", "-p", "5432", "-c", "fsync=off", "-k", directory];
   const server = spawn(join(bin, "postgres"), flags, { ...options, stdio: "ignore" });
   // After SIGKILL, its children and its shared memory would remain.
   const stop = () => server.kill("SIGQUIT");
@@ -77,9 +77,9 @@ async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   stopPostgres = async () => {
     stop();
     await exited;
-    rmSync(folder, { recursive: true });
+    rmSync(directory, { recursive: true });
   };
-  Object.assign(process.env, { PGHOST: folder, PGPORT: "5432", PGUSER: "postgres", PGDATABASE: "postgres" });
+  Object.assign(process.env, { PGHOST: directory, PGPORT: "5432", PGUSER: "postgres", PGDATABASE: "postgres" });
   const database = new pg.Pool();
   // Its server stops first.
   database.on("error", () => {});

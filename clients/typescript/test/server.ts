@@ -18,8 +18,8 @@ assert(binary, "TENURE is not set: set it to the path of `tenure`");
 
 export interface Server {
   address: string;
-  /** Its data folder. */
-  folder: string;
+  /** Its data directory. */
+  directory: string;
   client: Client;
 }
 
@@ -81,8 +81,8 @@ export class Program {
 
 /** Starts a server. It ends after the tests of this file. */
 export async function serve(...flags: string[]): Promise<Server> {
-  const folder = mkdtempSync(join(tmpdir(), "tenure-node-"));
-  const options = ["--data-dir", folder, "--listen", "127.0.0.1:0", ...flags];
+  const directory = mkdtempSync(join(tmpdir(), "tenure-node-"));
+  const options = ["--data-dir", directory, "--listen", "127.0.0.1:0", ...flags];
   const server = own(spawn(binary as string, ["serve", ...options]));
   let log = "";
   for (const stream of [server.stdout, server.stderr]) stream.on("data", (text) => (log += text));
@@ -90,14 +90,14 @@ export async function serve(...flags: string[]): Promise<Server> {
   after(async () => {
     server.kill("SIGKILL");
     await closed;
-    rmSync(folder, { recursive: true, force: true });
+    rmSync(directory, { recursive: true, force: true });
   });
   const found = () => /serving on (\S+) /.exec(log)?.[1];
   await until("the server starts", () => found() ?? server.exitCode !== null);
   const address = found() ?? assert.fail(log);
   const client = new Client({ endpoints: address });
   await client.get("a-first-call");
-  return { address, folder, client };
+  return { address, directory, client };
 }
 
 /**

@@ -11,8 +11,8 @@ import { Client, NotFoundError, UnavailableError } from "tenure-client";
 import { nowhere, serve, until, Way } from "./server.js";
 
 const { client, address } = await serve();
-const folder = mkdtempSync(join(tmpdir(), "tenure-settings-"));
-after(() => rmSync(folder, { recursive: true }));
+const directory = mkdtempSync(join(tmpdir(), "tenure-settings-"));
+after(() => rmSync(directory, { recursive: true }));
 
 const publish = (key: string, content: unknown) =>
   client.change("configs:publish", { key, content: JSON.stringify(content) });
@@ -51,7 +51,7 @@ describe("settings", { concurrency: true }, () => {
 
   test("they survive an outage, even if a program starts during it, and follow again", async () => {
     const way = await Way.to(address);
-    const file = join(folder, "kept");
+    const file = join(directory, "kept");
     await publish("kept", { rate: 50 });
     const there = await new Client({ endpoints: way.address }).settings("kept", { file });
     await publish("kept", { rate: 100 });
@@ -73,7 +73,7 @@ describe("settings", { concurrency: true }, () => {
   });
 
   test("if the file is empty, truncated or invalid, there are the default and a warning", async () => {
-    const file = join(folder, "damaged");
+    const file = join(directory, "damaged");
     await publish("damaged", { rate: 100 });
     (await client.settings("damaged", { file })).close();
     const whole = readFileSync(file);
@@ -98,7 +98,7 @@ describe("settings", { concurrency: true }, () => {
   });
 
   test("a new file is private, and an existing one keeps its mode, its owner and links to it", async () => {
-    const [file, link] = [join(folder, "shared"), join(folder, "link")];
+    const [file, link] = [join(directory, "shared"), join(directory, "link")];
     const permissions = () => (({ mode, uid, gid }) => [mode & 0o777, uid, gid])(fs.statSync(file));
     await publish("shared", "old");
     (await client.settings("shared", { file })).close();

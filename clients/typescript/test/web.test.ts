@@ -28,10 +28,10 @@ const EXPRESS: Record<string, typeof express5> = { "express 4": require("express
 const FASTIFY: Record<string, typeof fastify5> = { "fastify 4": require("fastify4"), "fastify 5": fastify5 };
 
 const { client, address } = await serve();
-const folder = mkdtempSync(join(tmpdir(), "tenure-web-"));
-const file = join(folder, "receipt.txt");
+const directory = mkdtempSync(join(tmpdir(), "tenure-web-"));
+const file = join(directory, "receipt.txt");
 writeFileSync(file, "a receipt\n".repeat(20_000));
-after(() => rmSync(folder, { recursive: true }));
+after(() => rmSync(directory, { recursive: true }));
 
 const servers: http.Server[] = [];
 after(() => {

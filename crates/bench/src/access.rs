@@ -5,7 +5,7 @@
 
 use crate::load::{Client as Load, Numbers, Target, closed_loop, key};
 use crate::measure::Figures;
-use crate::member::{Folder, free_port};
+use crate::member::{Directory, free_port};
 use crate::peers::servers::Server;
 use crate::{TenureArg, duration};
 use anyhow::{Result, ensure};
@@ -67,13 +67,13 @@ pub(crate) async fn run(args: AccessArgs) -> Result<()> {
 }
 
 async fn serve(program: &Path, door: Door) -> Result<Server> {
-    let (folder, port) = (Folder::new("access")?, free_port()?);
-    let password = folder.path().join("password");
+    let (directory, port) = (Directory::new("access")?, free_port()?);
+    let password = directory.path().join("password");
     std::fs::write(&password, PASSWORD)?;
     let mut command = Command::new(program);
-    command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(folder.path().join("data"));
+    command.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]).arg(directory.path().join("data"));
     command.args(door.tls.then_some("--auto-tls"));
-    let server = Server::launch("tenure", command, folder, port).await?;
+    let server = Server::launch("tenure", command, directory, port).await?;
     // It takes a moment until a new member leads.
     Client::with_options(endpoint(&server, door), options(door, false))?.put("ready", "").await?;
     if door.users {

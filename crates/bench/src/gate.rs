@@ -7,7 +7,7 @@
 
 use crate::load::{Client, Target, closed_loop};
 use crate::measure::Figures;
-use crate::member::{Folder, free_port};
+use crate::member::{Directory, free_port};
 use crate::peers::servers::{Server, find};
 use crate::{TenureArg, duration};
 use anyhow::{Context as _, Result, ensure};
@@ -92,7 +92,7 @@ fn print(work: &str, proxy: &str, it: &Figures) {
 /// connections, they stay open.
 async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Result<Server> {
     let program = find("nginx").context("nginx is not installed: apt-get install nginx-light")?;
-    let (folder, port) = (Folder::new(name)?, free_port()?);
+    let (directory, port) = (Directory::new(name)?, free_port()?);
     let location = match upstream {
         None => "return 200 \"done\\n\";".to_owned(),
         Some(_) => "proxy_pass http://app; proxy_http_version 1.1; proxy_set_header Connection \"\";".to_owned(),
@@ -107,21 +107,23 @@ async fn nginx(name: &'static str, upstream: Option<u16>, reuses: bool) -> Resul
          http {{ access_log off; keepalive_requests 1000000000; client_body_temp_path {0}/body; proxy_temp_path {0}/proxy;\n\
          fastcgi_temp_path {0}/f; uwsgi_temp_path {0}/u; scgi_temp_path {0}/s;\n\
          {upstream}\nserver {{ listen 127.0.0.1:{port}; location / {{ {location} }} }} }}\n",
-        folder.path().display()
+        directory.path().display()
     )?;
-    let file = folder.path().join("nginx.conf");
+    let file = directory.path().join("nginx.conf");
     std::fs::write(&file, config)?;
     let mut command = Command::new(program);
-    command.arg("-p").arg(folder.path()).arg("-c").arg(&file);
-    Server::launch(name, command, folder, port).await
+    command.arg("-p").arg(directory.path()).arg("-c").arg(&file);
+    Server::launch(name, command, directory, port).await
 }
 
 async fn gate(program: &PathBuf, upstream: u16, records: u16) -> Result<Server> {
-    let (folder, port) = (Folder::new("gate")?, free_port()?);
+    let (directory, port) = (Directory::new("gate")?, free_port()?);
     let mut command = Command::new(program);
     command.args(["gate", &format!("http://127.0.0.1:{upstream}"), "--listen", &format!("127.0.0.1:{port}")]);
-    command.args(["--records-listen", &format!("127.0.0.1:{records}"), "--data-dir"]).arg(folder.path().join("data"));
-    Server::launch("tenure gate", command, folder, port).await
+    command
+        .args(["--records-listen", &format!("127.0.0.1:{records}"), "--data-dir"])
+        .arg(directory.path().join("data"));
+    Server::launch("tenure gate", command, directory, port).await
 }
 
 async fn figures(proxy: &Server, work: Work, clients: usize, duration: Duration) -> Result<Figures> {

@@ -1,9 +1,9 @@
 //! `tenure-bench languages`: our client for each language beside its usual client of Redis.
 //!
-//! The programs are in the folders of the clients (`bench.py`, `bench.ts`, `cmd/bench`) and
+//! The programs are in the directories of the clients (`bench.py`, `bench.ts`, `cmd/bench`) and
 //! measure both in turn. This starts the two servers, each with a sync for every write.
 
-use crate::member::{Folder, free_port};
+use crate::member::{Directory, free_port};
 use crate::peers::servers::{Engine, Server};
 use crate::{TenureArg, duration};
 use anyhow::{Context as _, Result, ensure};
@@ -48,11 +48,11 @@ pub(crate) async fn run(args: LanguagesArgs) -> Result<()> {
     println!("|---|---|---|---|---|---|---|---|");
     for (language, command) in &args.programs {
         for &clients in &args.clients {
-            let (folder, port) = (Folder::new("languages")?, free_port()?);
+            let (directory, port) = (Directory::new("languages")?, free_port()?);
             let mut serve = Command::new(&program);
             serve.args(["serve", "--listen", &format!("127.0.0.1:{port}"), "--data-dir"]);
-            serve.arg(folder.path().join("data"));
-            let tenure = Server::launch("tenure", serve, folder, port).await?;
+            serve.arg(directory.path().join("data"));
+            let tenure = Server::launch("tenure", serve, directory, port).await?;
             let redis = Server::start(Engine::Redis).await?;
             let line = format!(
                 "exec {command} --tenure 127.0.0.1:{} --redis 127.0.0.1:{} --clients {clients} --seconds {}",

@@ -2,7 +2,7 @@
 //! and NATS. It is a tool for developers of Tenure; docs/performance.md has its tables.
 //!
 //! **How it measures.** Each server runs alone while it is measured, with fsync on, in a temporary
-//! folder. Both sides get the same requests from one load generator on the same machine. The
+//! directory. Both sides get the same requests from one load generator on the same machine. The
 //! steadiest figure on a shared machine is the processor time of the server for each operation,
 //! which is read from its process.
 //!

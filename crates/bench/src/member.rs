@@ -1,5 +1,5 @@
 //! A process of Tenure or etcd that is measured. It runs on free ports of loopback with its data in
-//! a temporary folder, and ends when it is dropped.
+//! a temporary directory, and ends when it is dropped.
 
 use crate::measure::rss_mib;
 use crate::rpc::Rpc;
@@ -71,12 +71,12 @@ pub(crate) fn together(kind: Kind, places: &[Place]) -> Vec<String> {
     }
 }
 
-/// A running member. Dropping it kills the process and removes its folder.
+/// A running member. Dropping it kills the process and removes its directory.
 pub(crate) struct Member {
     child: Child,
     pub(crate) kind: Kind,
     program: PathBuf,
-    folder: Folder,
+    directory: Directory,
     place: Place,
     /// The flags that say which cluster it belongs to.
     membership: Vec<String>,
@@ -98,10 +98,10 @@ impl Member {
 
     /// Starts the process without waiting for it.
     pub(crate) fn spawn(kind: Kind, programs: &Programs, place: Place, membership: Vec<String>) -> Result<Self> {
-        let (program, folder) = (programs.of(kind).to_owned(), Folder::new(kind.name())?);
+        let (program, directory) = (programs.of(kind).to_owned(), Directory::new(kind.name())?);
         let (started, first_write) = (Instant::now(), Duration::ZERO);
-        let child = launch(kind, &program, folder.path(), &place, &membership)?;
-        Ok(Self { child, kind, program, folder, place, membership, started, first_write })
+        let child = launch(kind, &program, directory.path(), &place, &membership)?;
+        Ok(Self { child, kind, program, directory, place, membership, started, first_write })
     }
 
     pub(crate) fn name(&self) -> &'static str {
@@ -124,8 +124,8 @@ impl Member {
         rss_mib(self.pid())
     }
 
-    /// Stops it with SIGTERM, starts it on the same folder with `flags` added, and waits until it
-    /// takes a write.
+    /// Stops it with SIGTERM, starts it on the same directory with `flags` added, and waits until
+    /// it takes a write.
     pub(crate) async fn restart(&mut self, flags: &[&str]) -> Result<()> {
         self.signal(Signal::TERM)?;
         self.wait_for_end().await?;
@@ -148,18 +148,18 @@ impl Member {
         Ok(())
     }
 
-    /// Starts the process again on its folder, with `flags` added, without waiting for it.
+    /// Starts the process again on its directory, with `flags` added, without waiting for it.
     pub(crate) fn spawn_again(&mut self, flags: &[&str]) -> Result<()> {
         let all: Vec<String> = self.membership.iter().cloned().chain(flags.iter().map(|&f| f.to_owned())).collect();
         self.started = Instant::now();
-        self.child = launch(self.kind, &self.program, self.folder.path(), &self.place, &all)?;
+        self.child = launch(self.kind, &self.program, self.directory.path(), &self.place, &all)?;
         Ok(())
     }
 
     /// Fails if the process has ended by itself; the error contains its log.
     pub(crate) fn check(&mut self) -> Result<()> {
         if let Some(status) = self.child.try_wait()? {
-            let log = std::fs::read_to_string(self.folder.path().join("log")).unwrap_or_default();
+            let log = std::fs::read_to_string(self.directory.path().join("log")).unwrap_or_default();
             bail!("{} ended with {status}:\n{}", self.title(), log.trim_end());
         }
         Ok(())
@@ -189,9 +189,9 @@ impl Drop for Member {
     }
 }
 
-fn launch(kind: Kind, program: &Path, folder: &Path, place: &Place, flags: &[String]) -> Result<Child> {
+fn launch(kind: Kind, program: &Path, directory: &Path, place: &Place, flags: &[String]) -> Result<Child> {
     let mut command = Command::new(program);
-    let data = folder.join("data").display().to_string();
+    let data = directory.join("data").display().to_string();
     let (client, peer) = (format!("127.0.0.1:{}", place.port), place.peer());
     match kind {
         Kind::Tenure => {
@@ -205,7 +205,7 @@ fn launch(kind: Kind, program: &Path, folder: &Path, place: &Place, flags: &[Str
         }
     }
     command.args(["--name", &place.name]).args(flags);
-    let log = std::fs::OpenOptions::new().create(true).append(true).open(folder.join("log"))?;
+    let log = std::fs::OpenOptions::new().create(true).append(true).open(directory.join("log"))?;
     command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
     command.spawn().with_context(|| format!("starting {}", program.display()))
 }
@@ -231,10 +231,10 @@ pub(crate) fn free_port() -> Result<u16> {
     bail!("no free port was found")
 }
 
-/// A temporary folder, removed at the end.
-pub(crate) struct Folder(PathBuf);
+/// A temporary directory, removed at the end.
+pub(crate) struct Directory(PathBuf);
 
-impl Folder {
+impl Directory {
     pub(crate) fn new(name: &str) -> Result<Self> {
         let mut random = [0u8; 8];
         getrandom::fill(&mut random).map_err(|e| anyhow::anyhow!("no random bytes: {e}"))?;
@@ -248,7 +248,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
         let _ = std::fs::remove_dir_all(&self.0);
     }

@@ -2,7 +2,7 @@
 
 use crate::load::{self, Target};
 use crate::measure::cpu_seconds;
-use crate::member::{Folder, Kind, Member, Programs};
+use crate::member::{Directory, Kind, Member, Programs};
 use crate::native;
 use crate::table::{PER_CPU, Table, median};
 use anyhow::{Result, ensure};
@@ -203,8 +203,9 @@ async fn empty_server(kind: Kind, programs: &Programs) -> Result<[f64; 3]> {
 
 /// One synced write of a block. Together with a round trip, it is the minimum for a durable write.
 fn sync_ms() -> Result<f64> {
-    let folder = Folder::new("floor")?;
-    let mut file = std::fs::OpenOptions::new().create_new(true).read(true).write(true).open(folder.path().join("f"))?;
+    let directory = Directory::new("floor")?;
+    let mut file =
+        std::fs::OpenOptions::new().create_new(true).read(true).write(true).open(directory.path().join("f"))?;
     file.write_all(&vec![0; 1 << 20])?;
     file.sync_all()?;
     let mut times = Vec::new();

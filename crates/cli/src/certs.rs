@@ -1,7 +1,7 @@
 //! `tenure certs`: certificates issued by the cluster's own authority.
 //!
 //! The authority is derived from the cluster's secret, so these commands need the secret and no
-//! server. By default they read it from the data folder of a member on this machine.
+//! server. By default they read it from the data directory of a member on this machine.
 
 use std::fs::Permissions;
 use std::io::Write as _;
@@ -19,8 +19,8 @@ use crate::common::{Done, Failure, duration, exit, quoted};
 use crate::serve::{SECRET_VARIABLE, secret_in};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Folder {
-    /// Data folder of a member of this machine
+pub(crate) struct Directory {
+    /// Data directory of a member of this machine
     #[arg(long, env = "TENURE_DATA_DIR", hide_env_values = true, default_value = "tenure-data", value_name = "DIR")]
     data_dir: PathBuf,
 }
@@ -29,8 +29,8 @@ pub(crate) struct Folder {
 #[derive(Debug, clap::Args)]
 pub(crate) struct Whose {
     #[command(flatten)]
-    folder: Folder,
-    /// File with the secret of the cluster [default: the one in the data folder]
+    directory: Directory,
+    /// File with the secret of the cluster [default: the one in the data directory]
     #[arg(long, env = "TENURE_CLUSTER_SECRET_FILE", hide_env_values = true, value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
 }
@@ -39,7 +39,7 @@ pub(crate) struct Whose {
 pub(crate) struct Making {
     #[command(flatten)]
     whose: Whose,
-    /// Folder for the files; created if it does not exist
+    /// Directory for the files; created if it does not exist
     #[arg(long, default_value = ".", value_name = "DIR")]
     out: PathBuf,
     /// How long the certificate is valid
@@ -72,15 +72,15 @@ pub(crate) enum CertsCommand {
     Show { file: PathBuf },
     /// Refuse a client's certificate from now on
     ///
-    /// The member with this data folder closes the client's open connections within a minute. Each
-    /// member has its own list: run this command on each, or copy the file `revoked.crl`.
+    /// The member with this data directory closes the client's open connections within a minute.
+    /// Each member has its own list: run this command on each, or copy the file `revoked.crl`.
     Revoke {
         /// Certificates to revoke (PEM)
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
         whose: Whose,
-        /// Revocation list to add them to [default: revoked.crl in the data folder]
+        /// Revocation list to add them to [default: revoked.crl in the data directory]
         #[arg(long, value_name = "FILE")]
         crl: Option<PathBuf>,
     },
@@ -90,7 +90,7 @@ pub(crate) enum CertsCommand {
     /// the last client has moved to TLS.
     TlsOnly {
         #[command(flatten)]
-        folder: Folder,
+        directory: Directory,
         /// Accept plain text again where it was allowed
         #[arg(long)]
         undo: bool,
@@ -119,7 +119,7 @@ pub(crate) fn run(command: CertsCommand) -> Done {
         }
         CertsCommand::Revoke { files, whose, crl } => {
             let certs = whose.certs()?;
-            let list = crl.unwrap_or_else(|| whose.folder.data_dir.join(REVOKED_FILE));
+            let list = crl.unwrap_or_else(|| whose.directory.data_dir.join(REVOKED_FILE));
             for file in files {
                 let (text, revoked) = certs.revoke(&list, &file).map_err(refused)?;
                 write_for_member(&list, &text)?;
@@ -127,14 +127,14 @@ pub(crate) fn run(command: CertsCommand) -> Done {
             }
             out!("the list is {}: every member needs it", list.display());
         }
-        CertsCommand::TlsOnly { folder, undo } => tls_only(&folder.data_dir, undo)?,
+        CertsCommand::TlsOnly { directory, undo } => tls_only(&directory.data_dir, undo)?,
     }
     Ok(ExitCode::SUCCESS)
 }
 
 impl Whose {
     fn certs(&self) -> Result<Certs, Failure> {
-        let kept = self.folder.data_dir.join("cluster-secret");
+        let kept = self.directory.data_dir.join("cluster-secret");
         let text = match secret_in(self.cluster_secret_file.as_deref())? {
             Some(text) => text,
             None => std::fs::read_to_string(&kept).map_err(|error| {
@@ -232,7 +232,7 @@ fn show(facts: &Facts) {
 fn tls_only(data_dir: &Path, undo: bool) -> Result<(), Failure> {
     let file = data_dir.join(TLS_ONLY_FILE);
     if !data_dir.join("identity").exists() {
-        return Err(Failure::usage(format!("{} is not the data folder of a member", data_dir.display()))
+        return Err(Failure::usage(format!("{} is not the data directory of a member", data_dir.display()))
             .hint("use the same --data-dir DIR as for `tenure serve`"));
     }
     if undo {

@@ -69,9 +69,9 @@ pub(crate) fn print_script(shell: clap_complete::Shell) -> Done {
 }
 
 /// Writes a man page for each command.
-pub(crate) fn write_man_pages(cli: clap::Command, folder: &Path) -> Done {
-    std::fs::create_dir_all(folder)?;
-    clap_mangen::generate_to(cli, folder)?;
+pub(crate) fn write_man_pages(cli: clap::Command, directory: &Path) -> Done {
+    std::fs::create_dir_all(directory)?;
+    clap_mangen::generate_to(cli, directory)?;
     Ok(ExitCode::SUCCESS)
 }
 

@@ -105,7 +105,7 @@ pub(crate) struct Identity {
     /// Use this context; `tenure context list` shows them
     #[arg(id = "connection_context", long = "context", env = "TENURE_CONTEXT", value_name = "NAME")]
     context: Option<String>,
-    /// The login, from a context or from the folder of a member.
+    /// The login, from a context or from the directory of a member.
     #[arg(skip)]
     pub(crate) token: Option<String>,
 }
@@ -159,7 +159,7 @@ fn given(matches: &ArgMatches) -> Result<BTreeMap<String, Given>, Failure> {
             }
             let is_file = flag.get_value_names().is_some_and(|names| names[0].as_str() == "FILE");
             let value = |value: &OsStr| match std::path::absolute(value) {
-                // The path will be used from other folders.
+                // The path will be used from other directories.
                 Ok(path) if is_file && value != "-" => path.to_string_lossy().into_owned(),
                 _ => value.to_string_lossy().into_owned(),
             };
@@ -683,15 +683,15 @@ struct Contexts {
 
 impl Contexts {
     fn read() -> Result<Self, Failure> {
-        let folder = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
-        let path = folder("TENURE_CONTEXTS").unwrap_or_else(|| {
-            let config = folder("XDG_CONFIG_HOME").or_else(|| Some(folder("HOME")?.join(".config")));
-            // Without a home folder there are no contexts: a relative path would name a different
-            // file in each folder.
+        let directory = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
+        let path = directory("TENURE_CONTEXTS").unwrap_or_else(|| {
+            let config = directory("XDG_CONFIG_HOME").or_else(|| Some(directory("HOME")?.join(".config")));
+            // Without a home directory there are no contexts: a relative path would name a
+            // different file in each directory.
             config.unwrap_or_else(|| "/nonexistent".into()).join("tenure/contexts.toml")
         });
         let text = match fs::read_to_string(&path) {
-            // The file may be in the home folder of another user, as with `sudo`.
+            // The file may be in the home directory of another user, as with `sudo`.
             Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::PermissionDenied) => String::new(),
             read => read.map_err(|error| wrong(&path, &error))?,
         };
@@ -711,8 +711,8 @@ impl Contexts {
         }
         let text = toml::to_string(self).map_err(|error| wrong(&self.path, &error))?;
         let written = || {
-            if let Some(folder) = self.path.parent() {
-                fs::DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+            if let Some(directory) = self.path.parent() {
+                fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
             }
             // The file keeps its mode, unless that would show a login to every user.
             let is_public = fs::metadata(&self.path).is_ok_and(|file| file.permissions().mode() & 0o004 != 0);
@@ -913,10 +913,10 @@ pub(crate) async fn log_out(common: &Common) -> Done {
 
 // ---- Acting as a member ----
 
-/// Acting as a member on this machine. Anyone who can read its data folder may do everything.
+/// Acting as a member on this machine. Anyone who can read its data directory may do everything.
 #[derive(Debug, Args)]
 pub(crate) struct AsMember {
-    /// Act as the member with this data folder, without a login
+    /// Act as the member with this data directory, without a login
     ///
     /// Use this when you are locked out. The member must be running on this machine.
     #[arg(long, value_name = "DIR", global = true)]
@@ -927,14 +927,14 @@ impl AsMember {
     /// Replaces the login by the member's secret if `--data-dir` is given.
     pub(crate) fn apply(&self, common: &Common) -> Result<Common, Failure> {
         let mut common = common.clone();
-        let Some(folder) = &self.data_dir else { return Ok(common) };
+        let Some(directory) = &self.data_dir else { return Ok(common) };
         // The member writes this file at each start: a secret, and its address on the second line.
-        let path = folder.join("admin.token");
+        let path = directory.join("admin.token");
         let text = fs::read_to_string(&path).map_err(|error| {
             let code = if error.kind() == ErrorKind::PermissionDenied { exit::DENIED } else { exit::USAGE };
             Failure::new(code, format!("{}: {error}", path.display())).hint(format!(
-                "--data-dir is the folder of a member that runs on this machine; run this as the user that owns {}",
-                folder.display()
+                "--data-dir is the directory of a member that runs on this machine; run this as the user that owns {}",
+                directory.display()
             ))
         })?;
         let mut lines = text.lines().map(|line| line.trim().to_owned());

@@ -16,7 +16,7 @@ use tenure_client::http::percent_decoded;
 use tenure_client::{Client, ClientOptions, Code, Registered};
 use tenure_gate::config::{Pattern, Settings, plain_path};
 use tenure_gate::{ANSWER, Gate, SCOPE_PREFIX, Upstream};
-use tenure_server::{FolderError, Server, StartError};
+use tenure_server::{DirectoryError, Server, StartError};
 use tenure_wire::tenure::v1::{self, IdempotencyRecord};
 use tokio::net::TcpListener;
 use tokio::signal::unix::SignalKind;
@@ -29,9 +29,9 @@ use crate::serve;
 
 /// The service name under which gates with shared records find each other.
 const SERVICE: &str = "tenure-gate";
-/// The folder of a gate's own member.
-const FOLDER: &str = "tenure-gate";
-/// In a gate's folder: the servers that keep its keys, if it has no member of its own.
+/// The directory of a gate's own member.
+const DIRECTORY: &str = "tenure-gate";
+/// In a gate's directory: the servers that keep its keys, if it has no member of its own.
 const SERVERS_FILE: &str = "servers";
 /// Metadata in the registry of a gate that runs the member with the records.
 const OWNS_RECORDS: &str = "owns-records";
@@ -63,8 +63,8 @@ pub(crate) struct GateArgs {
     /// Settings and routes as TOML
     #[arg(long, env = "TENURE_GATE_CONFIG", value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Keep the keys in the gate's own member, in this folder [default: tenure-gate, if no server
-    /// runs]
+    /// Keep the keys in the gate's own member, in this directory [default: tenure-gate, if no
+    /// server runs]
     #[arg(long, env = "TENURE_GATE_DATA_DIR", value_name = "DIR")]
     data_dir: Option<PathBuf>,
     /// Address of that member for other gates and commands [default: 127.0.0.1:2379, or a free
@@ -130,8 +130,8 @@ struct Which {
 }
 
 impl GateArgs {
-    fn folder(&self) -> &Path {
-        self.data_dir.as_deref().unwrap_or(Path::new(FOLDER))
+    fn directory(&self) -> &Path {
+        self.data_dir.as_deref().unwrap_or(Path::new(DIRECTORY))
     }
 }
 
@@ -163,7 +163,7 @@ fn serve_gate(common: &Common, args: &GateArgs) -> Done {
             upstream.path()
         )));
     }
-    serve::prepare_process(&serve::member_of(args.folder(), "127.0.0.1:0", args.insecure)?)?;
+    serve::prepare_process(&serve::member_of(args.directory(), "127.0.0.1:0", args.insecure)?)?;
     let runtime = serve::runtime()?;
     let ended = runtime.block_on(async {
         // This comes first, because a ready gate may be stopped immediately.
@@ -209,7 +209,7 @@ async fn start(
 ) -> Result<(Gate, Option<Server>, Option<Registered>), Failure> {
     let listener = bind("--listen", &args.listen).await?;
     let pages = bind("--admin-listen", args.admin_listen.as_deref().unwrap_or("127.0.0.1:0")).await?;
-    let had_data = has_files(args.folder());
+    let had_data = has_files(args.directory());
     let servers = servers_of(common, args).await?;
     let member = if servers.is_some() { None } else { Some(own_member(args).await?) };
     let endpoints = match (&member, servers) {
@@ -230,8 +230,8 @@ async fn start(
     let authority = upstream.authority();
     let service = args.service.clone().unwrap_or_else(|| authority.clone());
     let (registered, others) = meet_others(&client, address, &service, member.is_some()).await;
-    // Large bodies go to the data folder if there is one: /tmp may be in memory.
-    let folder = if member.is_some() { args.folder().to_owned() } else { std::env::temp_dir() };
+    // Large bodies go to the data directory if there is one: /tmp may be in memory.
+    let directory = if member.is_some() { args.directory().to_owned() } else { std::env::temp_dir() };
     let gate = Gate::start(tenure_gate::Config {
         listener,
         pages,
@@ -240,15 +240,15 @@ async fn start(
         client,
         service: service.clone(),
         command,
-        folder,
+        directory,
     })?;
 
     let kept = match &member {
         Some(_) => {
-            let folder = std::path::absolute(args.folder()).unwrap_or_else(|_| args.folder().to_owned());
-            // A gate that starts in another folder or a new container has lost its keys.
+            let directory = std::path::absolute(args.directory()).unwrap_or_else(|_| args.directory().to_owned());
+            // A gate that starts in another directory or a new container has lost its keys.
             let new = if had_data { "" } else { ", which is new: no earlier key is known" };
-            format!("kept by this gate in {}{new}", folder.display())
+            format!("kept by this gate in {}{new}", directory.display())
         }
         None if common.endpoints_given => "kept by the servers that --endpoints names".to_owned(),
         None => "kept by the running server; with --data-dir DIR, the gate runs its own".to_owned(),
@@ -276,24 +276,24 @@ async fn bind(flag: &str, address: &str) -> Result<TcpListener, Failure> {
     })
 }
 
-fn has_files(folder: &Path) -> bool {
-    std::fs::read_dir(folder).is_ok_and(|mut found| found.next().is_some())
+fn has_files(directory: &Path) -> bool {
+    std::fs::read_dir(directory).is_ok_and(|mut found| found.next().is_some())
 }
 
 /// The servers that keep the keys, or `None` if the gate runs its own member.
 ///
 /// Without a flag these are the servers that every other command uses, so that `gate list` finds
-/// the keys. The choice is stored in the gate's folder. Otherwise the gate would start its own
+/// the keys. The choice is stored in the gate's directory. Otherwise the gate would start its own
 /// member while that server is down, and run every request again.
 async fn servers_of(common: &Common, args: &GateArgs) -> Result<Option<Vec<String>>, Failure> {
     if common.endpoints_given {
         return Ok(Some(common.endpoints.clone()));
     }
-    let file = args.folder().join(SERVERS_FILE);
+    let file = args.directory().join(SERVERS_FILE);
     if let Ok(servers) = std::fs::read_to_string(&file) {
         return Ok(Some(servers.trim().split(',').map(str::to_owned).collect()));
     }
-    if args.data_dir.is_some() || args.records_listen.is_some() || has_files(args.folder()) {
+    if args.data_dir.is_some() || args.records_listen.is_some() || has_files(args.directory()) {
         return Ok(None);
     }
     // If no server answers, or only after a login, the gate runs its own member. It also does so if
@@ -302,7 +302,8 @@ async fn servers_of(common: &Common, args: &GateArgs) -> Result<Option<Vec<Strin
     if found.instances.iter().any(|gate| gate.meta.contains_key(OWNS_RECORDS)) {
         return Ok(None);
     }
-    let kept = std::fs::create_dir_all(args.folder()).and_then(|()| std::fs::write(&file, common.endpoints.join(",")));
+    let kept =
+        std::fs::create_dir_all(args.directory()).and_then(|()| std::fs::write(&file, common.endpoints.join(",")));
     kept.map_err(|error| Failure::new(exit::FAILURE, format!("{}: {error}", file.display())))?;
     Ok(Some(common.endpoints.clone()))
 }
@@ -329,7 +330,7 @@ fn command_for(common: &Common, records: &str, is_own: bool) -> Result<String, F
 
 /// Starts a member in this process, on the default port if that is free.
 async fn own_member(args: &GateArgs) -> Result<Server, Failure> {
-    let config = |listen: &str| serve::config(serve::member_of(args.folder(), listen, args.insecure)?);
+    let config = |listen: &str| serve::config(serve::member_of(args.directory(), listen, args.insecure)?);
     let started = match &args.records_listen {
         Some(listen) => Server::start(config(listen)?).await,
         None => match Server::start(config("127.0.0.1:2379")?).await {
@@ -338,7 +339,7 @@ async fn own_member(args: &GateArgs) -> Result<Server, Failure> {
         },
     };
     started.map_err(|error| {
-        let is_locked = matches!(error, StartError::Folder(FolderError::Locked(_)));
+        let is_locked = matches!(error, StartError::Directory(DirectoryError::Locked(_)));
         let hint = "to share the keys of the gate that uses it, start this one with --endpoints and the address in its \
                     line `records:`; otherwise use another --data-dir";
         if is_locked { Failure::new(exit::FAILURE, error.to_string()).hint(hint) } else { serve::start_failure(error) }

@@ -41,7 +41,7 @@ of the SQL lists every statement, and docs/guards.md explains them.")]
   make-report report.json > new.json
   tenure guard file report.json < new.json
 
-Readers find the old content or the new one, never a mix. The folder PATH.fence keeps the \
+Readers find the old content or the new one, never a mix. The directory PATH.fence keeps the \
 highest token: do not delete it. The exit code is 12 if the token is stale. \
 See docs/guards-objects.md for details.")]
     File(FileArgs),

@@ -170,7 +170,7 @@ enum Command {
     /// Show or skip an entry of the log that a member cannot apply
     #[command(subcommand)]
     Log(log::LogCommand),
-    /// Create the data folder of a new member from a backup
+    /// Create the data directory of a new member from a backup
     Restore(snapshot::RestoreArgs),
     /// Move from an etcd, a ZooKeeper or a Consul
     #[command(subcommand)]
@@ -193,9 +193,9 @@ server.")]
     /// Show the flags that all commands share
     #[command(hide = true)]
     Options,
-    /// Write a man page for each command into a folder
+    /// Write a man page for each command into a directory
     #[command(hide = true)]
-    ManPages { folder: PathBuf },
+    ManPages { directory: PathBuf },
 }
 
 /// Commands without `--output`, because they print no answer of a server.
@@ -462,7 +462,7 @@ fn run(common: &Common, command: Command) -> Done {
             out!("{}", text.trim_end());
             Ok(ExitCode::SUCCESS)
         }
-        Command::ManPages { folder } => completion::write_man_pages(command_line().after_help(EXAMPLES), &folder),
+        Command::ManPages { directory } => completion::write_man_pages(command_line().after_help(EXAMPLES), &directory),
     }
 }
 

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use tenure_machine::{Batch, Key, Op, Txn};
 use tenure_replica::LogEntry;
-use tenure_server::{FolderError, LogError, StoppedLog};
+use tenure_server::{DirectoryError, LogError, StoppedLog};
 
 /// The most transactions to show, and the most bytes of each.
 const SHOWN_MAX: usize = 20;
@@ -22,7 +22,7 @@ pub(crate) enum LogCommand {
         /// Index of the entry, from the error of `tenure serve`
         index: u64,
         #[command(flatten)]
-        folder: Folder,
+        directory: Directory,
     },
     /// Leave out an entry that cannot be applied; run this on every member
     Skip {
@@ -33,28 +33,28 @@ pub(crate) enum LogCommand {
         #[arg(long, value_name = "N")]
         term: Option<u64>,
         #[command(flatten)]
-        folder: Folder,
+        directory: Directory,
     },
     /// Retry the entry that ended the last start, for example with more memory
     Retry {
         #[command(flatten)]
-        folder: Folder,
+        directory: Directory,
     },
 }
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Folder {
-    /// Data folder of the member, which must be stopped
+pub(crate) struct Directory {
+    /// Data directory of the member, which must be stopped
     #[arg(long, value_name = "DIR")]
     data_dir: PathBuf,
 }
 
 pub(crate) fn run(command: LogCommand) -> Done {
     match command {
-        LogCommand::Show { index, folder } => show(&folder.data_dir, index)?,
-        LogCommand::Skip { index, term, folder } => skip(&folder.data_dir, index, term)?,
-        LogCommand::Retry { folder } => {
-            let mut log = open(&folder.data_dir)?;
+        LogCommand::Show { index, directory } => show(&directory.data_dir, index)?,
+        LogCommand::Skip { index, term, directory } => skip(&directory.data_dir, index, term)?,
+        LogCommand::Retry { directory } => {
+            let mut log = open(&directory.data_dir)?;
             let Some(tried) = log.tried() else {
                 out!("the last start did not end with an entry of the log");
                 return Ok(ExitCode::SUCCESS);
@@ -66,12 +66,12 @@ pub(crate) fn run(command: LogCommand) -> Done {
     Ok(ExitCode::SUCCESS)
 }
 
-fn open(folder: &Path) -> Result<StoppedLog, Failure> {
-    StoppedLog::open(folder).map_err(failed)
+fn open(directory: &Path) -> Result<StoppedLog, Failure> {
+    StoppedLog::open(directory).map_err(failed)
 }
 
 fn failed(error: LogError) -> Failure {
-    let hint = matches!(error, LogError::Folder(FolderError::Locked(_))).then_some("stop the member first");
+    let hint = matches!(error, LogError::Directory(DirectoryError::Locked(_))).then_some("stop the member first");
     Failure::new(exit::FAILURE, error.to_string()).hint_if(hint)
 }
 
@@ -88,8 +88,8 @@ fn find(log: &mut StoppedLog, index: u64) -> Result<Option<LogEntry>, Failure> {
     Ok(found.entry)
 }
 
-fn show(folder: &Path, index: u64) -> Result<(), Failure> {
-    let mut log = open(folder)?;
+fn show(directory: &Path, index: u64) -> Result<(), Failure> {
+    let mut log = open(directory)?;
     let Some(entry) = find(&mut log, index)? else {
         return Err(Failure::new(exit::NOT_FOUND, format!("the log ends before entry {index}")));
     };
@@ -148,8 +148,8 @@ fn describe_ops(ops: &[Op]) -> String {
     ops.iter().map(describe).collect::<Vec<_>>().join(", ")
 }
 
-fn skip(folder: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> {
-    let mut log = open(folder)?;
+fn skip(directory: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> {
+    let mut log = open(directory)?;
     let entry = find(&mut log, index)?;
     let refuse = |why: String| Err(Failure::new(exit::CONFLICT, why));
     let term = match (&entry, term) {
@@ -179,7 +179,7 @@ fn skip(folder: &Path, index: u64, term: Option<u64>) -> Result<(), Failure> {
     };
     log.leave_out(index, term).map_err(failed)?;
     out!("entry {index} is left out from the next start on; clients must repeat the requests in it");
-    out!("if there are other members, run this on each before it starts, with its own folder:");
+    out!("if there are other members, run this on each before it starts, with its own directory:");
     out!("  tenure log skip {index} --term {term} --data-dir DIR");
     Ok(())
 }

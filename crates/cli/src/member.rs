@@ -269,9 +269,9 @@ fn serve_line(member: &Member, token: &str, peer_tls: bool, clients: &str) -> (S
     let mut ports = (1..600).map(|n| beside.checked_add(100 * n).unwrap_or(beside - 100 * (n % 100 + 1)));
     let port = if is_here { ports.find(|port| is_free(&format!("{host}:{port}"))) } else { None };
     let port = port.unwrap_or(2379);
-    let folder = |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
-    let data = if is_here { (1..100).map(folder).find(|folder| !Path::new(folder).exists()) } else { None };
-    let data = data.unwrap_or_else(|| folder(1));
+    let directory = |n: u32| if n == 1 { format!("{name}-data") } else { format!("{name}-data-{n}") };
+    let data = if is_here { (1..100).map(directory).find(|directory| !Path::new(directory).exists()) } else { None };
+    let data = data.unwrap_or_else(|| directory(1));
     let mut more = String::new();
     if peer_tls {
         let [cert, key] = ["crt", "key"].map(|ending| quoted(&format!("{name}.{ending}")));
@@ -311,7 +311,7 @@ fn print_line(common: &Common, member: &Member, token: &str) {
     let machine = if is_here { "this machine" } else { "its machine" };
     out!("Start it on {machine} with the command below, within a day. Until then keep the command secret:");
     out!("anyone who has it can become this member. Use the same command for every later start: without");
-    out!("--join, a member that has lost its folder would start a new cluster.");
+    out!("--join, a member that has lost its directory would start a new cluster.");
     if peer_tls {
         out!("--peer-cert, --peer-key and --peer-ca must name its certificate, its key and your CA.");
     }

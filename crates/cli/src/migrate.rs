@@ -1,7 +1,7 @@
-//! `tenure migrate`: creates the data folder of a new member from a running etcd or its snapshot,
-//! or from a running ZooKeeper.
+//! `tenure migrate`: creates the data directory of a new member from a running etcd or its
+//! snapshot, or from a running ZooKeeper.
 //!
-//! The copy is kept in memory. The folder is written only at the end, after both sides were
+//! The copy is kept in memory. The directory is written only at the end, after both sides were
 //! compared. So an interrupted command leaves nothing behind, and can simply be run again. The copy
 //! serves no clients, so no lease expires before the switch, however long it takes.
 //!
@@ -50,10 +50,10 @@ const PAGE_KEYS_MAX: i64 = 10_000;
 #[derive(Debug, clap::Subcommand)]
 #[expect(clippy::enum_variant_names, reason = "they are the names of the commands")]
 pub(crate) enum MigrateCommand {
-    /// Create the data folder of a new member from a running etcd or its snapshot, with history and
-    /// leases
+    /// Create the data directory of a new member from a running etcd or its snapshot, with history
+    /// and leases
     FromEtcd(FromEtcdArgs),
-    /// Create the data folder of a new member from the nodes of a running ZooKeeper
+    /// Create the data directory of a new member from the nodes of a running ZooKeeper
     FromZookeeper(FromZookeeperArgs),
     /// Copy the keys and external nodes of a running Consul into a running Tenure
     FromConsul(crate::consul::migrate::FromConsulArgs),
@@ -134,7 +134,7 @@ async fn from_etcd(common: &Common, args: FromEtcdArgs) -> Done {
     found(copy, &args, there)
 }
 
-/// Writes the folder and prints a summary. `there` is the checksum of the source, if it was
+/// Writes the directory and prints a summary. `there` is the checksum of the source, if it was
 /// compared.
 fn found(copy: Imported, args: &FromEtcdArgs, there: Option<Sum>) -> Done {
     let (revision, compacted, versions, leases) = (copy.revision(), copy.compacted(), copy.versions(), copy.leases());
@@ -142,9 +142,9 @@ fn found(copy: Imported, args: &FromEtcdArgs, there: Option<Sum>) -> Done {
     let NewMember { data_dir, name, cluster_token } = &args.member;
     let made = copy.found(data_dir, name, cluster_token).map_err(refused)?;
     let Founded { member, cluster, issuer, sum } = made;
-    let (folder, sha256) = (data_dir.display(), hex(&sum.sha256));
+    let (directory, sha256) = (data_dir.display(), hex(&sum.sha256));
     let document = json!({
-        "source": args.source, "data_dir": folder.to_string(), "name": name,
+        "source": args.source, "data_dir": directory.to_string(), "name": name,
         "revision": revision.to_string(), "compact_revision": compacted.to_string(), "keys": sum.keys.to_string(),
         "revisions_kept": versions.to_string(), "leases": leases.to_string(), "sha256": sha256,
         "compared_with_source": there.is_some(), "keys_without_their_lease": orphans.to_string(),
@@ -152,11 +152,11 @@ fn found(copy: Imported, args: &FromEtcdArgs, there: Option<Sum>) -> Done {
         "member_id": member.0.to_string(), "cluster_id": cluster.to_string(), "issuer_id": hex(&issuer),
     });
     show_document(name, document, || {
-        out!("copied {} into {folder}: revision {revision}, compacted up to {compacted}", args.source);
+        out!("copied {} into {directory}: revision {revision}, compacted up to {compacted}", args.source);
         out!("{} keys in {versions} versions, {leases} leases", sum.keys);
         match there {
             Some(_) => out!("the copy equals the etcd: sha256 {sha256}"),
-            None => out!("the folder was verified: sha256 {sha256}"),
+            None => out!("the directory was verified: sha256 {sha256}"),
         }
         if orphans > 0 {
             out!("{orphans} keys have a lease that no longer exists; they are kept, as in etcd");
@@ -180,19 +180,21 @@ fn refused(error: ImportError) -> Failure {
         ImportError::WrongHash(_) | ImportError::Damaged { .. } => {
             Failure::new(exit::DAMAGED, error.to_string()).hint("save it again with `etcdctl snapshot save`")
         }
-        ImportError::Folder(RestoreError::Backup(error)) => failure(error),
+        ImportError::Directory(RestoreError::Backup(error)) => failure(error),
         _ => Failure::new(exit::FAILURE, error.to_string()),
     }
 }
 
-/// Checks the folder before the copy begins, because that may take an hour.
+/// Checks the directory before the copy begins, because that may take an hour.
 fn check_empty(data_dir: &Path) -> Result<(), Failure> {
     match fs::read_dir(data_dir) {
         Ok(mut entries) => match entries.find_map(|entry| entry.ok().filter(|it| it.file_name() != "lost+found")) {
             None => Ok(()),
             Some(entry) => {
-                let why =
-                    format!("the folder is not empty ({} is there): use an empty or a new one", entry.path().display());
+                let why = format!(
+                    "the directory is not empty ({} is there): use an empty or a new one",
+                    entry.path().display()
+                );
                 Err(Failure::usage(why))
             }
         },
@@ -235,8 +237,8 @@ impl Source {
         enter_etcd(&self.common).await.map_err(|failure| Failure { hint: None, ..failure })
     }
 
-    /// Fetches a snapshot and reads it. Its file and a new folder are unlinked immediately, so that
-    /// nothing is left behind after a crash.
+    /// Fetches a snapshot and reads it. Its file and a new directory are unlinked immediately, so
+    /// that nothing is left behind after a crash.
     async fn copy(&self, data_dir: &Path) -> Result<Imported, Failure> {
         let unwritable = |error| Failure::new(exit::FAILURE, format!("{}: {error}", data_dir.display()));
         let connected = self.connect().await?;
@@ -674,12 +676,12 @@ async fn switch_zookeeper(mirror: &mut Mirror) -> Result<Tree, Failure> {
     Err(Failure::new(exit::CONFLICT, why).hint("nothing was written. Stop its clients before the copy ends"))
 }
 
-/// Writes the folder and prints a summary.
+/// Writes the directory and prints a summary.
 async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeeperArgs) -> Done {
     let Tree { nodes, zxid, ephemeral, left_out, unknown_schemes } = tree;
     let NewMember { data_dir, name, cluster_token } = &args.member;
-    let (count, folder) = (nodes.len(), data_dir.display());
-    err!("all nodes are compared; writing the folder");
+    let (count, directory) = (nodes.len(), data_dir.display());
+    err!("all nodes are compared; writing the directory");
     let writing = tokio::task::spawn_blocking({
         let (data_dir, name, cluster_token) = (data_dir.clone(), name.clone(), cluster_token.clone());
         move || Imported::of_nodes(nodes, zxid).found(&data_dir, &name, &cluster_token)
@@ -692,7 +694,7 @@ async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeep
     let made = writing.await.map_err(|error| Failure::new(exit::FAILURE, error.to_string()))?.map_err(refused)?;
     let changed = if is_connected { mirror.close().await.ok().flatten() } else { None };
     if let Some(path) = &changed {
-        err!("warning: the ZooKeeper is still written to; the folder lacks a later change of");
+        err!("warning: the ZooKeeper is still written to; the directory lacks a later change of");
         err!("{path}");
     }
     for (scheme, entries) in &unknown_schemes {
@@ -700,16 +702,16 @@ async fn found_from_zookeeper(mut mirror: Mirror, tree: Tree, args: &FromZookeep
     }
     let sha256 = hex(&made.sum.sha256);
     let document = json!({
-        "source": args.source, "data_dir": folder.to_string(), "name": name, "revision": zxid.to_string(),
+        "source": args.source, "data_dir": directory.to_string(), "name": name, "revision": zxid.to_string(),
         "nodes": count.to_string(), "sha256": sha256, "compared_with_source": true,
         "ephemeral_nodes_left_out": ephemeral.to_string(), "left_out": left_out,
         "unknown_acl_schemes": unknown_schemes.keys().collect::<Vec<_>>(), "changed_after_the_copy": changed,
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": hex(&made.issuer),
     });
     show_document(name, document, || {
-        out!("copied {} into {folder}", args.source);
+        out!("copied {} into {directory}", args.source);
         out!("{count} nodes with their ACLs, versions and counters, up to zxid {zxid:#x}");
-        out!("the copy equals the ZooKeeper, and the folder was read back and verified:");
+        out!("the copy equals the ZooKeeper, and the directory was read back and verified:");
         out!("sha256 {sha256}");
         if ephemeral > 0 {
             out!("not copied: ephemeral nodes ({ephemeral}); their clients create them again");

@@ -603,7 +603,8 @@ fn exists(program: &OsStr) -> bool {
     if program.as_bytes().contains(&b'/') {
         return Path::new(program).exists();
     }
-    std::env::var_os("PATH").is_none_or(|path| std::env::split_paths(&path).any(|folder| folder.join(program).exists()))
+    std::env::var_os("PATH")
+        .is_none_or(|path| std::env::split_paths(&path).any(|directory| directory.join(program).exists()))
 }
 
 /// Runs the command for each job.

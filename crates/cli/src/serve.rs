@@ -27,7 +27,7 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, Signal, getrlimit, setrlimit};
 use tenure_client::units::bytes;
 use tenure_replica::OpenError;
-use tenure_server::{Config, FolderError, FrontConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
+use tenure_server::{Config, DirectoryError, FrontConfig, Server, StartError, TlsFiles, TlsSettings, TlsVersion};
 use tokio::sync::Notify;
 use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::fmt::FormatFields;
@@ -63,7 +63,7 @@ pub(crate) struct ServeArgs {
     /// Label of this cluster, such as `production`; the web page shows it in every confirmation
     #[arg(long, env = "TENURE_LABEL", default_value = "", hide_default_value = true, value_name = "TEXT")]
     label: String,
-    /// Folder for the log and the snapshots; created if it does not exist
+    /// Directory for the log and the snapshots; created if it does not exist
     #[arg(long, env = "TENURE_DATA_DIR", default_value = "tenure-data", value_name = "DIR")]
     data_dir: PathBuf,
     /// Address for clients: gRPC, JSON and web pages on one port
@@ -109,8 +109,8 @@ pub(crate) struct ServeArgs {
     /// Every member of a new cluster as name=host:port, comma separated, the same on each [default:
     /// this one alone]
     ///
-    /// It is only used while the data folder is empty. Later, use `tenure member` to add and remove
-    /// members.
+    /// It is only used while the data directory is empty. Later, use `tenure member` to add and
+    /// remove members.
     #[arg(long, env = "TENURE_CLUSTER", value_delimiter = ',', value_name = "NAME=HOST:PORT,...")]
     cluster: Vec<String>,
     /// Join a running cluster, with the token that `tenure member add` or `replace` printed
@@ -119,8 +119,8 @@ pub(crate) struct ServeArgs {
     /// File with the secret that the members share to recognise each other
     ///
     /// `tenure member secret` makes one. TENURE_CLUSTER_SECRET can hold the secret itself. The
-    /// member stores it in its data folder, so only the first start needs it. A member that joins
-    /// with a token gets it from the others.
+    /// member stores it in its data directory, so only the first start needs it. A member that
+    /// joins with a token gets it from the others.
     #[arg(long, env = "TENURE_CLUSTER_SECRET_FILE", value_name = "FILE")]
     cluster_secret_file: Option<PathBuf>,
     /// Certificate of the client port (PEM); clients must then use TLS. A changed file is reloaded
@@ -624,19 +624,19 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         }
         StartError::Listen { flag: "--listen", .. } => Some("--listen must name an address of this machine"),
         StartError::Listen { .. } => Some("--peer-listen must name an address of this machine"),
-        StartError::Folder(FolderError::Locked(_)) => {
+        StartError::Directory(DirectoryError::Locked(_)) => {
             Some("stop the member that uses it, or give this one its own --data-dir")
         }
-        StartError::Folder(FolderError::Make(_, why) | FolderError::Access(_, why))
+        StartError::Directory(DirectoryError::Make(_, why) | DirectoryError::Access(_, why))
             if matches!(why.kind(), std::io::ErrorKind::AlreadyExists | std::io::ErrorKind::NotADirectory) =>
         {
-            Some("a file is in its place; --data-dir DIR chooses another folder")
+            Some("a file is in its place; --data-dir DIR chooses another directory")
         }
-        StartError::Folder(FolderError::OfEtcd(_)) => Some(
+        StartError::Directory(DirectoryError::OfEtcd(_)) => Some(
             "a member that started there would have none of its keys: \
-             copy them to a new folder with `tenure migrate from-etcd`, and use that one as --data-dir",
+             copy them to a new directory with `tenure migrate from-etcd`, and use that one as --data-dir",
         ),
-        StartError::Folder(_) => Some("this user must own the folder; --data-dir DIR chooses another one"),
+        StartError::Directory(_) => Some("this user must own the directory; --data-dir DIR chooses another one"),
         StartError::NotLoopback { .. } => {
             Some("or listen on 127.0.0.1; use --insecure only on a network where everyone may read and change all data")
         }
@@ -650,11 +650,11 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
             Some("a newer release retries it automatically; after adding memory run `tenure log retry --data-dir DIR`")
         }
         StartError::Member(OpenError::Damaged { .. }) => Some(
-            "never replace the folder by an older copy, and do not start with an empty one.\n  \
+            "never replace the directory by an older copy, and do not start with an empty one.\n  \
              If other members have the data, replace this one there:\n  \
              tenure member replace NAME NEW-NAME --peer HOST:PORT\n  \
-             If it was the only member, make a new folder from the last backup. Each file snapshot-* in the damaged \
-             folder is also a backup, and may be newer:\n  \
+             If it was the only member, make a new directory from the last backup. Each file snapshot-* in the damaged \
+             directory is also a backup, and may be newer:\n  \
              tenure restore BACKUP --data-dir NEW-DIR --name NAME --replace",
         ),
         _ => None,
@@ -665,7 +665,7 @@ pub(crate) fn start_failure(error: StartError) -> Failure {
         _ => None,
     };
     let own_flag = own_flag
-        .map(|(flag, value)| format!("{flag} {} starts it; --data-dir DIR chooses another folder", quoted(value)));
+        .map(|(flag, value)| format!("{flag} {} starts it; --data-dir DIR chooses another directory", quoted(value)));
     Failure::new(exit_of(&error), error.to_string()).hint_if(hint).hint_if(own_flag)
 }
 
@@ -704,11 +704,11 @@ async fn greet(server: &Server, args: &ServeArgs) {
         return;
     }
     if has_tls {
-        let folder = quoted(&args.data_dir.display().to_string());
+        let directory = quoted(&args.data_dir.display().to_string());
         let _ = writeln!(
             std::io::stdout(),
             "\nClients find this member at https://{here}. If the cluster makes its certificates itself, try:\n  \
-             tenure certs client me --data-dir {folder}\n  \
+             tenure certs client me --data-dir {directory}\n  \
              tenure --cacert ca.crt --cert me.crt --key me.key --endpoints https://{here} put greeting hello"
         );
         return;

@@ -1,5 +1,5 @@
 //! `tenure snapshot`: saves a backup of a running member, and shows and checks backups. `tenure
-//! restore` creates the data folder of a single new member from one.
+//! restore` creates the data directory of a single new member from one.
 //!
 //! A backup gets its file name only after it is completely on disk and every checksum was verified.
 //! A pipe or a device gets the bytes as they arrive: check them at the other end with `tenure
@@ -39,8 +39,8 @@ pub(crate) enum SnapshotCommand {
         /// `tenure` saves everything. `etcd` saves keys and leases, for `etcdutl snapshot restore`
         #[arg(long, value_enum, default_value = "tenure")]
         format: Format,
-        /// Save into the folder FILE, in a file named after the cluster and the time, and keep only
-        /// the newest N of this cluster and format
+        /// Save into the directory FILE, in a file named after the cluster and the time, and keep
+        /// only the newest N of this cluster and format
         #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
         rotate: Option<u32>,
     },
@@ -60,11 +60,11 @@ pub(crate) enum Format {
 
 pub(crate) async fn run(common: &Common, command: SnapshotCommand) -> Done {
     match command {
-        SnapshotCommand::Save { file: folder, stale, format, rotate: Some(count) } => {
+        SnapshotCommand::Save { file: directory, stale, format, rotate: Some(count) } => {
             let names = names_by_time(common, format).await?;
-            let file = folder.join(jiff::Timestamp::now().strftime(&names).to_string());
+            let file = directory.join(jiff::Timestamp::now().strftime(&names).to_string());
             let saved = save(common, &file, stale, format).await?;
-            delete_older(&folder, &names, &file, count as usize - 1)?;
+            delete_older(&directory, &names, &file, count as usize - 1)?;
             Ok(saved)
         }
         SnapshotCommand::Save { file, stale, format, rotate: None } => save(common, &file, stale, format).await,
@@ -73,7 +73,7 @@ pub(crate) async fn run(common: &Common, command: SnapshotCommand) -> Done {
 }
 
 /// The pattern for the names of the backups that `--rotate` writes and deletes. It has the id of
-/// the cluster, because other clusters may save into the same folder in the same second.
+/// the cluster, because other clusters may save into the same directory in the same second.
 async fn names_by_time(common: &Common, format: Format) -> Result<String, Failure> {
     let (channel, proof) = enter_etcd(common).await?;
     let status = in_time(grpc::call(channel, &proof, StatusRequest {})).await?;
@@ -84,9 +84,9 @@ async fn names_by_time(common: &Common, format: Format) -> Result<String, Failur
 
 /// Keeps `new` and the newest `others`, and deletes the rest. If the clock was set back, `new` may
 /// have the oldest name.
-fn delete_older(folder: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
+fn delete_older(directory: &Path, names: &str, new: &Path, others: usize) -> Result<(), Failure> {
     let wrong = |path: &Path, error| Failure::new(exit::FAILURE, format!("{}: {error}", path.display()));
-    let files = std::fs::read_dir(folder).map_err(|error| wrong(folder, error))?;
+    let files = std::fs::read_dir(directory).map_err(|error| wrong(directory, error))?;
     let is_by_time = |path: &PathBuf| {
         let name = path.file_name().and_then(|name| name.to_str());
         path != new && name.is_some_and(|name| jiff::civil::DateTime::strptime(names, name).is_ok())
@@ -240,7 +240,7 @@ pub(crate) fn failure(error: &BackupError) -> Failure {
         }
         BackupError::OtherFormat { .. } => Failure::new(exit::DAMAGED, error.to_string()),
         BackupError::Refused { .. } | BackupError::NotEmpty { .. } => Failure::usage(error.to_string()),
-        BackupError::Unreadable { .. } | BackupError::Folder(_) => Failure::new(exit::FAILURE, error.to_string()),
+        BackupError::Unreadable { .. } | BackupError::Directory(_) => Failure::new(exit::FAILURE, error.to_string()),
     }
 }
 
@@ -319,10 +319,10 @@ pub(crate) struct RestoreArgs {
     revision: Option<u64>,
 }
 
-/// The member whose folder is made.
+/// The member whose directory is made.
 #[derive(Debug, clap::Args)]
 pub(crate) struct NewMember {
-    /// Folder of the new member; it must be empty or not exist
+    /// Directory of the new member; it must be empty or not exist
     #[arg(long, value_name = "DIR")]
     pub(crate) data_dir: PathBuf,
     /// Name of the new member, the same as for `tenure serve`
@@ -343,8 +343,8 @@ impl NewMember {
             DEFAULT_TOKEN => String::new(),
             token => format!(" --cluster-token {}", quoted(token)),
         };
-        let (name, folder) = (quoted(name), quoted(&data_dir.display().to_string()));
-        out!("start it:     tenure serve --name {name} --data-dir {folder}{token}");
+        let (name, directory) = (quoted(name), quoted(&data_dir.display().to_string()));
+        out!("start it:     tenure serve --name {name} --data-dir {directory}{token}");
         out!("then grow it: tenure member add NAME --peer HOST:PORT");
     }
 }
@@ -360,15 +360,15 @@ pub(crate) fn restore(args: RestoreArgs) -> Done {
         revision: args.revision,
     };
     let made = backup::restore(&config).map_err(not_restored)?;
-    let (file, folder, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
+    let (file, directory, issuer) = (config.file.display(), data_dir.display(), hex(&made.issuer));
     let document = json!({
-        "file": file.to_string(), "data_dir": folder.to_string(), "name": name,
+        "file": file.to_string(), "data_dir": directory.to_string(), "name": name,
         "backup_revision": made.backup_revision.0.to_string(), "revision": made.revision.0.to_string(),
         "member_id": made.member.0.to_string(), "cluster_id": made.cluster.to_string(), "issuer_id": issuer,
     });
     show_document(name, document, || {
         let Restored { member, cluster, revision, backup_revision, .. } = made;
-        out!("restored {file} into {folder}: revision {backup_revision} became {revision}");
+        out!("restored {file} into {directory}: revision {backup_revision} became {revision}");
         out!("member {:016x}, cluster {cluster:016x}, issuer {issuer}", member.0);
         args.member.print_next_steps();
         out!(
@@ -377,7 +377,7 @@ pub(crate) fn restore(args: RestoreArgs) -> Done {
         );
         if args.replace {
             out!(
-                "to keep the old ones, add --cluster-secret-file DIR/cluster-secret, where DIR is the data folder of \
+                "to keep the old ones, add --cluster-secret-file DIR/cluster-secret, where DIR is the data directory of \
                  any old member"
             );
             out!("never start a member of the old cluster again: both clusters would issue the same tokens");
@@ -393,6 +393,6 @@ fn not_restored(error: RestoreError) -> Failure {
                 .hint("with a revision that is too low, tokens would be issued twice: when in doubt, correct the clock")
         }
         RestoreError::NoTime => Failure::usage(error.to_string()),
-        RestoreError::Folder(_) | RestoreError::Random(_) => Failure::new(exit::FAILURE, error.to_string()),
+        RestoreError::Directory(_) | RestoreError::Random(_) => Failure::new(exit::FAILURE, error.to_string()),
     }
 }

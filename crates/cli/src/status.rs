@@ -99,7 +99,7 @@ fn best_view(all: &[Probe]) -> Option<&StatusGetReply> {
 }
 
 fn print(view: &StatusGetReply, all: &[Probe]) {
-    // This happens if a member was started on an empty folder without `--join`. It may even have
+    // This happens if a member was started on an empty directory without `--join`. It may even have
     // the same id.
     let is_other = |answer: &StatusGetReply| ![0, view.cluster_id].contains(&answer.cluster_id);
     let answer_of =
@@ -198,7 +198,7 @@ fn down(view: &StatusGetReply, answers: impl Fn(&v1::Member) -> bool) -> Vec<&v1
 fn cure(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
     let first = down.first()?;
     let names = down.iter().map(|member| member.name.as_str()).collect::<Vec<_>>().join(" and ");
-    let start = format!("start {names} again, with the same flags and folder: no acknowledged write is lost");
+    let start = format!("start {names} again, with the same flags and directory: no acknowledged write is lost");
     let tenure = again();
     if let Some(next) = view.members.iter().find(|member| member.replaces == first.id && view.has_majority) {
         let (gone, name) = (&first.name, &next.name);
@@ -213,7 +213,7 @@ fn cure(view: &StatusGetReply, down: &[&v1::Member]) -> Option<String> {
     }
     Some(match view.has_majority {
         true => format!(
-            "{start}. If the folder is lost, replace the member, here or on another machine:\n  \
+            "{start}. If the directory is lost, replace the member, here or on another machine:\n  \
              {tenure} member replace {} {} --peer {}",
             quoted(&first.name),
             quoted(&format!("{}b", first.name)),

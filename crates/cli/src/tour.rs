@@ -59,7 +59,7 @@ pub(crate) struct TourArgs {
     /// Start a quiz with ten questions
     #[arg(long, conflicts_with_all = ["story", "all", "json", "html", "serve"])]
     quiz: bool,
-    /// Write the chapters of docs/tour into this folder
+    /// Write the chapters of docs/tour into this directory
     #[arg(long, value_name = "DIR", hide = true)]
     chapters: Option<PathBuf>,
     /// Print the events of the story for the page, until standard input is closed
@@ -118,10 +118,10 @@ async fn run_once(args: TourArgs) -> Done {
             .map_err(|error| Failure::usage(format!("{}: {error}", file.display())))?;
         err!("written to {}", file.display());
     }
-    if let Some(folder) = &args.chapters {
-        std::fs::create_dir_all(folder)?;
+    if let Some(directory) = &args.chapters {
+        std::fs::create_dir_all(directory)?;
         for (name, text) in book::chapters(&outcomes) {
-            std::fs::write(folder.join(name), text)?;
+            std::fs::write(directory.join(name), text)?;
         }
     }
     Ok(ExitCode::SUCCESS)

@@ -46,7 +46,7 @@ const USELESS_ALONE: &str = "clear free info kill reset rm view watch";
 /// Guesses that need an explanation: the command (empty for `tenure` itself), the words, the hint.
 const HINTS: [(&str, &str, &str); 29] = [
     ("", "backup dump", "`tenure snapshot save FILE` saves a backup"),
-    ("", "recover", "`tenure restore` creates a data folder from a backup"),
+    ("", "recover", "`tenure restore` creates a data directory from a backup"),
     ("", "unlock release", "a lock is released when its command ends; `tenure lock release NAME` takes it away"),
     ("", "ls keys key scan", "`tenure kv list` lists keys"),
     ("", "version", "`tenure --version` prints the version"),
@@ -71,7 +71,7 @@ const HINTS: [(&str, &str, &str); 29] = [
     ("queue", "cancel retry job", "`tenure job --help` lists the commands for a single job"),
     ("queue", "dead failed", "`tenure queue jobs QUEUE --state dead` lists the jobs that failed for good"),
     ("sequence", "delete del rm remove reset set", "a sequence only moves forward, so it never repeats a number"),
-    ("snapshot", "restore", "`tenure restore` creates a data folder from a backup"),
+    ("snapshot", "restore", "`tenure restore` creates a data directory from a backup"),
     ("snapshot", "list ls delete del rm", "backups are ordinary files; `tenure snapshot status FILE` checks one"),
     ("user", "login logout", "`tenure login` and `tenure logout` are commands of their own"),
 ];

@@ -444,9 +444,9 @@ mod tests {
 
     #[test]
     fn what_is_stored_comes_back_and_what_is_damaged_does_not() {
-        let folder = std::env::temp_dir().join(format!("tenure-config-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        let file = folder.join("app.config");
+        let directory = std::env::temp_dir().join(format!("tenure-config-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        let file = directory.join("app.config");
         let content = Bytes::from_static(b"a\nb\n\xff");
         let version = ConfigVersion { key: "app".into(), version: 3, revision: 9, content, ..Default::default() };
         assert_eq!(load(&file, "app"), None);
@@ -462,6 +462,6 @@ mod tests {
         }
         fs::write(&file, &whole[..40]).unwrap();
         assert_eq!(load(&file, "app"), None);
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
     }
 }

@@ -74,9 +74,9 @@ impl NewFile {
         let Some((beside, target)) = &self.names else { return Ok(()) };
         synced?;
         fs::rename(beside, target)?;
-        let folder = folder_of(target);
+        let directory = directory_of(target);
         self.names = None;
-        File::open(folder)?.sync_all()
+        File::open(directory)?.sync_all()
     }
 }
 
@@ -103,7 +103,7 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     const STICKY: u32 = 0o1000;
     let Ok(old) = fs::metadata(old_path) else { return Ok(()) };
     // In a directory such as /tmp, anyone could have created the file, in order to read a backup.
-    let directory = fs::metadata(folder_of(old_path))?;
+    let directory = fs::metadata(directory_of(old_path))?;
     if directory.mode() & STICKY != 0 && ![directory.uid(), new.metadata()?.uid()].contains(&old.uid()) {
         return Ok(());
     }
@@ -129,8 +129,8 @@ fn copy_access(old_path: &Path, new: &File) -> io::Result<()> {
     if new.metadata()?.mode() & 0o7777 == mode { Ok(()) } else { new.set_permissions(Permissions::from_mode(mode)) }
 }
 
-fn folder_of(file: &Path) -> PathBuf {
-    file.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
+fn directory_of(file: &Path) -> PathBuf {
+    file.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new(".")).to_owned()
 }
 
 /// Follows links, and returns the path at which to create the file.
@@ -138,7 +138,7 @@ fn end_of_links(path: &Path) -> io::Result<PathBuf> {
     let mut path = path.to_owned();
     for _ in 0..LINKS_MAX {
         match fs::read_link(&path) {
-            Ok(to) => path = folder_of(&path).join(to),
+            Ok(to) => path = directory_of(&path).join(to),
             Err(_) => return Ok(path),
         }
     }
@@ -168,7 +168,7 @@ fn begin(target: &Path) -> io::Result<(File, PathBuf)> {
 /// Removes unfinished versions of this file that killed processes have left. Their locks are free.
 fn remove_left(target: &Path) {
     let Some(name) = target.file_name().and_then(|name| name.to_str()) else { return };
-    let Ok(entries) = fs::read_dir(folder_of(target)) else { return };
+    let Ok(entries) = fs::read_dir(directory_of(target)) else { return };
     for entry in entries.flatten() {
         let other = entry.file_name();
         let number = other.to_str().and_then(|o| o.strip_prefix(name)?.strip_prefix('.')?.strip_suffix(ENDING));
@@ -187,29 +187,29 @@ mod tests {
     use super::*;
     use std::os::unix::fs::{chown, symlink};
 
-    fn folder(name: &str) -> PathBuf {
-        let folder = std::env::temp_dir().join(format!("tenure-file-{name}-{}", std::process::id()));
-        fs::create_dir_all(&folder).unwrap();
-        folder
+    fn directory(name: &str) -> PathBuf {
+        let directory = std::env::temp_dir().join(format!("tenure-file-{name}-{}", std::process::id()));
+        fs::create_dir_all(&directory).unwrap();
+        directory
     }
 
-    fn names(folder: &Path) -> Vec<String> {
+    fn names(directory: &Path) -> Vec<String> {
         let mut names: Vec<String> =
-            fs::read_dir(folder).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
+            fs::read_dir(directory).unwrap().map(|e| e.unwrap().file_name().into_string().unwrap()).collect();
         names.sort();
         names
     }
 
     #[test]
     fn a_file_is_whole_private_and_alone() {
-        let folder = folder("whole");
-        let file = folder.join("backup");
+        let directory = directory("whole");
+        let file = directory.join("backup");
         let mut first = NewFile::create(&file).unwrap();
         first.write_all(b"old").unwrap();
         first.keep().unwrap();
         // Two writers do not disturb each other, and the file of a killed one is removed later.
-        fs::write(folder.join("backup.12-34.part"), "left").unwrap();
-        fs::write(folder.join("backup.notes.part"), "notes").unwrap();
+        fs::write(directory.join("backup.12-34.part"), "left").unwrap();
+        fs::write(directory.join("backup.notes.part"), "notes").unwrap();
         let (mut one, mut two) = (NewFile::create(&file).unwrap(), NewFile::create(&file).unwrap());
         one.write_all(b"one").unwrap();
         two.write_all(b"two").unwrap();
@@ -218,14 +218,14 @@ mod tests {
         drop(two);
         assert_eq!(fs::read(&file).unwrap(), b"one");
         assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
-        assert_eq!(names(&folder), ["backup", "backup.notes.part"]);
-        fs::remove_dir_all(&folder).unwrap();
+        assert_eq!(names(&directory), ["backup", "backup.notes.part"]);
+        fs::remove_dir_all(&directory).unwrap();
     }
 
     #[test]
     fn a_file_that_is_replaced_keeps_its_mode_and_owner() {
-        let folder = folder("mode");
-        let file = folder.join("settings");
+        let directory = directory("mode");
+        let file = directory.join("settings");
         let access = || fs::metadata(&file).map(|it| (it.mode(), it.uid(), it.gid())).unwrap();
         fs::write(&file, "old").unwrap();
         // Only root can do this.
@@ -236,29 +236,29 @@ mod tests {
             NewFile::create(&file).unwrap().keep().unwrap();
             assert_eq!(access(), before, "{mode:o}");
         }
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
     }
 
     #[test]
     fn links_are_followed_and_stay() {
-        let folder = folder("links");
-        fs::create_dir(folder.join("vault")).unwrap();
-        fs::write(folder.join("vault/there"), "old").unwrap();
+        let directory = directory("links");
+        fs::create_dir(directory.join("vault")).unwrap();
+        fs::write(directory.join("vault/there"), "old").unwrap();
         for target in ["there", "not-there"] {
-            let link = folder.join(format!("to-{target}"));
+            let link = directory.join(format!("to-{target}"));
             symlink(format!("vault/{target}"), &link).unwrap();
             let mut new = NewFile::create(&link).unwrap();
             new.write_all(b"new").unwrap();
             new.keep().unwrap();
             assert!(fs::symlink_metadata(&link).unwrap().is_symlink());
-            assert_eq!(fs::read(folder.join("vault").join(target)).unwrap(), b"new");
+            assert_eq!(fs::read(directory.join("vault").join(target)).unwrap(), b"new");
         }
-        assert!(NewFile::create(&folder).is_err(), "a folder is not a file");
+        assert!(NewFile::create(&directory).is_err(), "a directory is not a file");
         let mut null = NewFile::create(Path::new("/dev/null")).unwrap();
         null.write_all(b"gone").unwrap();
         assert!(null.beside().is_none());
         null.keep().unwrap();
         assert!(!fs::metadata("/dev/null").unwrap().is_file());
-        fs::remove_dir_all(&folder).unwrap();
+        fs::remove_dir_all(&directory).unwrap();
     }
 }

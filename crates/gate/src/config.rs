@@ -373,8 +373,8 @@ pub fn plain_path(path: &str) -> Cow<'_, str> {
             _ => kept.push(segment),
         }
     }
-    let is_folder = matches!(path.rsplit('/').next(), Some("" | "." | ".."));
-    let end = if is_folder && !kept.is_empty() { "/" } else { "" };
+    let is_directory = matches!(path.rsplit('/').next(), Some("" | "." | ".."));
+    let end = if is_directory && !kept.is_empty() { "/" } else { "" };
     Cow::Owned(format!("/{}{end}", kept.join("/")))
 }
 

@@ -72,8 +72,8 @@ pub struct Config {
     pub service: String,
     /// How to start a command for the same server, such as `tenure --endpoints=127.0.0.1:4000`.
     pub command: String,
-    /// The folder for temporary files with large bodies.
-    pub folder: PathBuf,
+    /// The directory for temporary files with large bodies.
+    pub directory: PathBuf,
 }
 
 /// A running gate.
@@ -105,7 +105,7 @@ impl Gate {
             fences: fence::Fences::default(),
             known: records::Known::default(),
             metrics: metrics::Metrics::default(),
-            room: spool::Room::new(config.folder),
+            room: spool::Room::new(config.directory),
             reading: Semaphore::new(keyed::READING_KIB_MAX),
             service: config.service,
             command: config.command,

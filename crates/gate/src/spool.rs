@@ -2,7 +2,8 @@
 //!
 //! Slow clients must neither fill the memory of the gate nor keep the application busy. So up to
 //! 64 KiB of a body wait in memory, and the rest in a temporary file. The file has no name, so it
-//! disappears with the gate. All files together use at most half of the free space in their folder.
+//! disappears with the gate. All files together use at most half of the free space in their
+//! directory.
 //!
 //! - [`Spool`] reads the whole body of a request with a key.
 //! - [`Relay`] reads an answer as fast as the application sends it, and passes it on as fast as the
@@ -31,20 +32,20 @@ const ANSWER_BYTES_MAX: u64 = 1 << 30;
 /// How much is read from a file at once.
 const PIECE: u64 = 64 << 10;
 
-/// The folder for the files, and how much space they use.
+/// The directory for the files, and how much space they use.
 #[derive(Debug)]
 pub(crate) struct Room {
-    folder: PathBuf,
+    directory: PathBuf,
     used: AtomicU64,
 }
 
 impl Room {
-    pub(crate) fn new(folder: PathBuf) -> Arc<Self> {
-        Arc::new(Self { folder, used: AtomicU64::new(0) })
+    pub(crate) fn new(directory: PathBuf) -> Arc<Self> {
+        Arc::new(Self { directory, used: AtomicU64::new(0) })
     }
 
     fn take(&self, bytes: u64) -> io::Result<()> {
-        let disk = rustix::fs::statvfs(&self.folder)?;
+        let disk = rustix::fs::statvfs(&self.directory)?;
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
         if used > disk.f_bavail.saturating_mul(disk.f_frsize) {
             self.give_back(bytes);
@@ -68,7 +69,7 @@ pub(crate) struct Kept {
 
 impl Kept {
     fn new(room: &Arc<Room>) -> io::Result<Self> {
-        let file = block_in_place(|| tempfile::tempfile_in(&room.folder))?;
+        let file = block_in_place(|| tempfile::tempfile_in(&room.directory))?;
         Ok(Self { file, len: 0, room: room.clone() })
     }
 

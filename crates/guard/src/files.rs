@@ -18,17 +18,17 @@
 //!
 //! # How it works
 //!
-//! Next to `report.json` there is a folder `report.json.fence` with the file `token`. It has one
-//! line with the highest token and its issuer, or `-` without an issuer. A writer locks this folder
-//! with `flock`. It compares the tokens, stores its own if it is higher, and replaces the content.
-//! Each new file is synced and then renamed, and its folder is synced too. So readers always see
-//! the old content or the new one, even after a crash.
+//! Next to `report.json` there is a directory `report.json.fence` with the file `token`. It has one
+//! line with the highest token and its issuer, or `-` without an issuer. A writer locks this
+//! directory with `flock`. It compares the tokens, stores its own if it is higher, and replaces the
+//! content. Each new file is synced and then renamed, and its directory is synced too. So readers
+//! always see the old content or the new one, even after a crash.
 //!
 //! # Limits
 //!
-//! - In a container, mount the folder, not the single file.
-//! - The folder must be on a local disk. NFS and SMB are refused, because their locks can end while
-//!   a frozen machine still believes that it has them.
+//! - In a container, mount the directory, not the single file.
+//! - The directory must be on a local disk. NFS and SMB are refused, because their locks can end
+//!   while a frozen machine still believes that it has them.
 //! - A writer that is frozen in the middle of a write keeps the lock. Others get [`Problem::Busy`]
 //!   with its process id, and can continue when it has ended.
 //! - Programs that write the file without this guard are not stopped.
@@ -168,14 +168,14 @@ pub enum Problem {
     #[error("{} is damaged: write a line into it with the highest token, such as `34 -`", .0.display())]
     Damaged(PathBuf),
     /// The fence was deleted or moved during this write, so another write may have started.
-    #[error("its `.fence` folder was deleted or moved during the write: nothing was written")]
+    #[error("its `.fence` directory was deleted or moved during the write: nothing was written")]
     Displaced,
     /// Locks are not reliable here.
     #[error("it is on a network file system, where locks are not reliable: use a local disk")]
     Network,
     /// Only this file is mounted, which is common in containers. It cannot be replaced, and other
     /// containers would not see its fence.
-    #[error("only this file is mounted, so it cannot be replaced: mount the folder that contains it")]
+    #[error("only this file is mounted, so it cannot be replaced: mount the directory that contains it")]
     Mounted,
     /// An error of the system.
     #[error(transparent)]
@@ -212,10 +212,10 @@ pub fn change_issuer(path: impl AsRef<Path>, token: Token) -> Result<(), Error> 
     })
 }
 
-/// The locked folder next to a file.
+/// The locked directory next to a file.
 struct Fence {
     file: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     /// Dropping this releases the lock.
     lock: File,
 }
@@ -233,11 +233,11 @@ fn resolve(path: &Path) -> io::Result<PathBuf> {
         found => return found,
     }
     let name = path.file_name().ok_or(ErrorKind::InvalidInput)?;
-    let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let folder = folder.canonicalize()?;
+    let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let directory = directory.canonicalize()?;
     match fs::read_link(path) {
-        Ok(target) => resolve(&folder.join(target)),
-        Err(_) => Ok(folder.join(name)),
+        Ok(target) => resolve(&directory.join(target)),
+        Err(_) => Ok(directory.join(name)),
     }
 }
 
@@ -246,28 +246,30 @@ impl Fence {
         if is_mounted(&file) {
             return Err(Problem::Mounted);
         }
-        let mut folder = file.clone().into_os_string();
-        folder.push(".fence");
-        let folder = PathBuf::from(folder);
+        let mut directory = file.clone().into_os_string();
+        directory.push(".fence");
+        let directory = PathBuf::from(directory);
         loop {
-            match fs::create_dir(&folder) {
-                Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(with_path(&folder, error).into()),
+            match fs::create_dir(&directory) {
+                Err(error) if error.kind() != ErrorKind::AlreadyExists => {
+                    return Err(with_path(&directory, error).into());
+                }
                 _ => {}
             }
-            let lock = File::open(&folder).map_err(|error| with_path(&folder, error))?;
+            let lock = File::open(&directory).map_err(|error| with_path(&directory, error))?;
             if is_network(&lock)? {
                 return Err(Problem::Network);
             }
             let lock = wait_for(lock)?;
-            // The lock belongs to the folder itself. Another folder may have its name by now.
-            if is_same(&lock, &folder) {
-                return Ok(Self { file, folder, lock });
+            // The lock belongs to the directory itself. Another directory may have its name by now.
+            if is_same(&lock, &directory) {
+                return Ok(Self { file, directory, lock });
             }
         }
     }
 
     fn token_file(&self) -> PathBuf {
-        self.folder.join("token")
+        self.directory.join("token")
     }
 
     /// The highest token so far, if there is one.
@@ -291,34 +293,34 @@ impl Fence {
 
     fn store(&self, token: Token) -> Result<(), Problem> {
         self.replace(&self.token_file(), format!("{token}\n").as_bytes())?;
-        // The folder of the fence may be new.
-        Ok(sync_folder_of(&self.folder)?)
+        // The directory of the fence may be new.
+        Ok(sync_directory_of(&self.directory)?)
     }
 
     /// Replaces the content of a file atomically.
     ///
-    /// While this process is frozen here, the locked folder may be deleted or replaced, which lets
-    /// another writer in. So the new file is created in the locked folder, with the inode number of
-    /// the folder in its name, and renamed by the path of the folder. The rename fails if the path
-    /// leads to another folder.
+    /// While this process is frozen here, the locked directory may be deleted or replaced, which
+    /// lets another writer in. So the new file is created in the locked directory, with the inode
+    /// number of the directory in its name, and renamed by the path of the directory. The rename
+    /// fails if the path leads to another directory.
     fn replace(&self, target: &Path, content: &[u8]) -> Result<(), Problem> {
         let staged = format!("new-{}", self.lock.metadata()?.ino());
         let placed = self
             .stage(&staged, target, content)
-            .and_then(|()| fs::rename(self.folder.join(&staged), target).map_err(displaced));
+            .and_then(|()| fs::rename(self.directory.join(&staged), target).map_err(displaced));
         if placed.is_err() {
             // Remove the file, because the disk may be full.
             let _ = unlinkat(&self.lock, &staged, AtFlags::empty());
         }
         placed?;
-        Ok(sync_folder_of(target)?)
+        Ok(sync_directory_of(target)?)
     }
 
     /// Writes the new file, with the permissions of the old one.
     fn stage(&self, staged: &str, target: &Path, content: &[u8]) -> Result<(), Problem> {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
         let file = rustix::fs::openat(&self.lock, staged, flags, Mode::from_raw_mode(0o666));
-        let mut file = File::from(file.map_err(|error| displaced(with_path(&self.folder, error.into())))?);
+        let mut file = File::from(file.map_err(|error| displaced(with_path(&self.directory, error.into())))?);
         if let Ok(old) = target.metadata() {
             // Only root may set the owner, but every member of a group may set that group.
             let _ = fchown(&file, Some(old.uid()), None);
@@ -360,7 +362,7 @@ fn displaced(error: io::Error) -> Problem {
     }
 }
 
-fn sync_folder_of(path: &Path) -> io::Result<()> {
+fn sync_directory_of(path: &Path) -> io::Result<()> {
     File::open(path.parent().unwrap_or(Path::new("/")))?.sync_all()
 }
 
@@ -371,8 +373,8 @@ fn is_same(open: &File, name: &Path) -> bool {
 
 /// True for NFS, SMB and CIFS.
 #[cfg(target_os = "linux")]
-fn is_network(folder: &File) -> io::Result<bool> {
-    let kind = rustix::fs::fstatfs(folder)?.f_type as u32;
+fn is_network(directory: &File) -> io::Result<bool> {
+    let kind = rustix::fs::fstatfs(directory)?.f_type as u32;
     Ok([0x6969, 0x517b, 0xfe53_4d42, 0xff53_4d42].contains(&kind))
 }
 

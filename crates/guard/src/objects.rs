@@ -36,8 +36,8 @@
 //! write is sent again.
 //!
 //! Some stores ignore these conditions or implement them incorrectly. So the first
-//! [`GuardedStore::open`] tests them with the object `tenure-probe` in the same folder, and fails
-//! if they do not work.
+//! [`GuardedStore::open`] tests them with the object `tenure-probe` in the same directory, and
+//! fails if they do not work.
 //!
 //! # Limits
 //!
@@ -62,7 +62,8 @@ use crate::files::{InvalidToken, Refusal, Token};
 
 /// The start of the first line.
 const MARK: &str = "tenure-fence ";
-/// The object for testing the store, in the folder of the first opened object. It is never deleted.
+/// The object for testing the store, in the directory of the first opened object. It is never
+/// deleted.
 const PROBE: &str = "tenure-probe";
 /// The number of concurrent writes in the test. Only one of them may succeed.
 const RIVALS: u64 = 8;

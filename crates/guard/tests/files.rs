@@ -77,22 +77,22 @@ fn work(task: &[&str]) {
     }
 }
 
-/// A guarded file in its own folder.
+/// A guarded file in its own directory.
 struct Guarded {
-    folder: TempDir,
+    directory: TempDir,
 }
 
 impl Guarded {
     fn new() -> Self {
-        Self { folder: tempfile::tempdir().unwrap() }
+        Self { directory: tempfile::tempdir().unwrap() }
     }
 
     fn file(&self) -> PathBuf {
-        self.folder.path().join("report")
+        self.directory.path().join("report")
     }
 
     fn fence(&self) -> PathBuf {
-        self.folder.path().join("report.fence")
+        self.directory.path().join("report.fence")
     }
 
     fn content(&self) -> String {
@@ -183,7 +183,7 @@ fn a_fence_that_is_deleted_or_moved_lets_nobody_write_beside_the_next_holder() {
         let guarded = Guarded::new();
         let mut old = guarded.frozen_in_a_write(33);
         if is_moved {
-            fs::rename(guarded.fence(), guarded.folder.path().join("aside")).unwrap();
+            fs::rename(guarded.fence(), guarded.directory.path().join("aside")).unwrap();
         } else {
             fs::remove_dir_all(guarded.fence()).unwrap();
         }
@@ -263,7 +263,7 @@ fn tokens_of_another_issuer_are_refused_until_the_issuer_is_changed() {
 #[test]
 fn all_names_of_a_file_lead_to_one_fence() {
     let guarded = Guarded::new();
-    let link = guarded.folder.path().join("latest");
+    let link = guarded.directory.path().join("latest");
     std::os::unix::fs::symlink("report", &link).unwrap();
     // The target of the link does not exist yet.
     files::write(&link, Token::new(34), "34").unwrap();
@@ -289,7 +289,7 @@ fn a_damaged_token_is_no_token_zero() {
 #[test]
 fn a_write_that_fails_leaves_nothing_behind() {
     let guarded = Guarded::new();
-    // A file cannot replace a folder.
+    // A file cannot replace a directory.
     fs::create_dir(guarded.file()).unwrap();
     files::write(guarded.file(), Token::new(34), "34").unwrap_err();
     let left: Vec<_> = fs::read_dir(guarded.fence()).unwrap().map(|file| file.unwrap().file_name()).collect();
@@ -300,7 +300,7 @@ fn a_write_that_fails_leaves_nothing_behind() {
 #[test]
 fn a_fence_that_cannot_be_used_is_named() {
     let guarded = Guarded::new();
-    fs::write(guarded.fence(), "no folder").unwrap();
+    fs::write(guarded.fence(), "no directory").unwrap();
     let error = files::write(guarded.file(), Token::new(34), "34").unwrap_err();
     assert!(error.to_string().contains("report.fence"), "{error}");
 }
@@ -310,7 +310,10 @@ fn a_fence_that_cannot_be_used_is_named() {
 fn a_file_that_is_mounted_by_itself_is_refused_with_the_way_out() {
     for refused in [files::write("/proc", Token::new(34), "34"), files::raise("/proc", Token::new(34))] {
         let error = refused.unwrap_err();
-        assert!(matches!(error.problem, Problem::Mounted) && error.to_string().contains("mount the folder"), "{error}");
+        assert!(
+            matches!(error.problem, Problem::Mounted) && error.to_string().contains("mount the directory"),
+            "{error}"
+        );
     }
 }
 
@@ -325,7 +328,7 @@ fn the_shell_script_of_the_guide_keeps_to_the_same_fence() {
     let publish = |token: &str| {
         let mut shell = Command::new("sh")
             .args(["-c", script, "publish.sh", "report"])
-            .current_dir(guarded.folder.path())
+            .current_dir(guarded.directory.path())
             .env("TENURE_TOKEN", token)
             .stdin(Stdio::piped())
             .spawn()

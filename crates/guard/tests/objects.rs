@@ -45,15 +45,15 @@ fn server() -> SocketAddr {
         reservation.set_reuseaddr(true).unwrap();
         reservation.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let address = reservation.local_addr().unwrap();
-        let folder = tempfile::tempdir().unwrap().keep();
-        std::fs::create_dir(folder.join(BUCKET)).unwrap();
+        let directory = tempfile::tempdir().unwrap().keep();
+        std::fs::create_dir(directory.join(BUCKET)).unwrap();
         // The shell stops the server when its input is closed, which happens whenever this process
         // ends.
         let script = r#""$1" --access tests --secret secret --port "$2" posix "$0" > "$0.log" 2>&1 &
             read -r _; kill $!; wait $!; rm -rf "$0" "$0.log""#;
         let shell = Command::new("sh")
             .args(["-c", script])
-            .arg(&folder)
+            .arg(&directory)
             .arg(versitygw())
             .arg(address.to_string())
             .stdin(Stdio::piped())
@@ -62,7 +62,7 @@ fn server() -> SocketAddr {
         let begin = Instant::now();
         while TcpStream::connect(address).is_err() {
             if begin.elapsed() > Duration::from_secs(60) {
-                panic!("{}", std::fs::read_to_string(folder.with_extension("log")).unwrap());
+                panic!("{}", std::fs::read_to_string(directory.with_extension("log")).unwrap());
             }
             std::thread::sleep(Duration::from_millis(10));
         }
@@ -129,7 +129,7 @@ fn s3() -> Arc<dyn ObjectStore> {
     s3_at(&server().to_string())
 }
 
-/// A path in a new folder, which no other test uses.
+/// A path in a new directory, which no other test uses.
 fn fresh() -> Path {
     static NEXT: AtomicU64 = AtomicU64::new(0);
     Path::from(format!("{}/report", NEXT.fetch_add(1, Ordering::Relaxed)))

@@ -1,13 +1,13 @@
-//! Backups: reads a snapshot file outside of any data folder, and makes a folder for a new member
-//! from it.
+//! Backups: reads a snapshot file outside of any data directory, and makes a directory for a new
+//! member from it.
 //!
 //! # Restoring
 //!
 //! The new member is the only one of its cluster, and serves the state of the backup at
 //! `Restore::revision`. `Machine::restore` explains what the jump to that revision means.
 //!
-//! A backup is read whole before anything is written, and only into an empty folder. The identity
-//! is written last, so no member starts with a folder whose restore was interrupted.
+//! A backup is read whole before anything is written, and only into an empty directory. The
+//! identity is written last, so no member starts with a directory whose restore was interrupted.
 //!
 //! # Limits
 //!
@@ -72,12 +72,12 @@ pub enum BackupError {
     Refused {
         why: String,
     },
-    /// The folder is not empty. Nothing was written.
+    /// The directory is not empty. Nothing was written.
     NotEmpty {
         file: String,
     },
-    /// The folder was partly written. No member starts with it.
-    Folder(OpenError),
+    /// The directory was partly written. No member starts with it.
+    Directory(OpenError),
 }
 
 impl fmt::Display for BackupError {
@@ -92,9 +92,11 @@ impl fmt::Display for BackupError {
             }
             Self::Refused { why } => f.write_str(why),
             Self::NotEmpty { file } => {
-                write!(f, "the folder is not empty ({file} is there): choose an empty or a new one")
+                write!(f, "the directory is not empty ({file} is there): choose an empty or a new one")
             }
-            Self::Folder(error) => write!(f, "the restored folder is not complete: {error}; empty it and try again"),
+            Self::Directory(error) => {
+                write!(f, "the restored directory is not complete: {error}; empty it and try again")
+            }
         }
     }
 }
@@ -134,8 +136,8 @@ impl Backup {
         Ok(Self { bytes, digest, position: machine.position(), voters, learners, machine })
     }
 
-    /// Makes the folder of a lone member. Returns the position where its log begins.
-    pub fn restore(mut self, folder: &mut dyn Disk, restore: &Restore) -> Result<Position, BackupError> {
+    /// Makes the directory of a lone member. Returns the position where its log begins.
+    pub fn restore(mut self, directory: &mut dyn Disk, restore: &Restore) -> Result<Position, BackupError> {
         let position = self.machine.restore(restore.revision, restore.identity).map_err(|rejection| {
             let why = match rejection {
                 Rejection::Invalid { why } => why.into(),
@@ -144,18 +146,18 @@ impl Backup {
             BackupError::Refused { why }
         })?;
         assert_eq!(self.machine.position(), position, "the log continues where the state ends");
-        found(folder, &mut self.machine, restore)?;
+        found(directory, &mut self.machine, restore)?;
         Ok(position)
     }
 }
 
-/// Makes the folder of a lone member from an imported state. Revision and ids are those of the
+/// Makes the directory of a lone member from an imported state. Revision and ids are those of the
 /// state.
-pub fn found(folder: &mut dyn Disk, machine: &mut Machine, restore: &Restore) -> Result<(), BackupError> {
-    let names = folder.list().map_err(|error| BackupError::Unreadable { file: ".".to_owned(), error })?;
+pub fn found(directory: &mut dyn Disk, machine: &mut Machine, restore: &Restore) -> Result<(), BackupError> {
+    let names = directory.list().map_err(|error| BackupError::Unreadable { file: ".".to_owned(), error })?;
     match names.into_iter().next() {
         Some(file) => Err(BackupError::NotEmpty { file }),
-        None => write_folder(folder, machine, restore).map_err(BackupError::Folder),
+        None => write_directory(directory, machine, restore).map_err(BackupError::Directory),
     }
 }
 
@@ -174,7 +176,7 @@ fn digest(disk: &mut dyn Disk, file: &str, bytes: u64) -> io::Result<[u8; 32]> {
 }
 
 /// Writes the state, then the log, then the identity: no member starts without it.
-fn write_folder(folder: &mut dyn Disk, machine: &mut Machine, restore: &Restore) -> Result<(), OpenError> {
+fn write_directory(directory: &mut dyn Disk, machine: &mut Machine, restore: &Restore) -> Result<(), OpenError> {
     let identity = Identity {
         cluster: restore.cluster_token.clone(),
         member: restore.member.0,
@@ -183,26 +185,26 @@ fn write_folder(folder: &mut dyn Disk, machine: &mut Machine, restore: &Restore)
     };
     let conf = ConfState::from((vec![restore.member.0], Vec::new()));
     let Position { index: Index(index), term: Term(term) } = machine.position();
-    write_snapshot(folder, machine, Meta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) })?;
-    Log::create(folder, &identity, SIZES, conf, (index, term))?;
-    identity.store(folder)
+    write_snapshot(directory, machine, Meta { cluster: machine.cluster(), index, term, conf: (index, conf.clone()) })?;
+    Log::create(directory, &identity, SIZES, conf, (index, term))?;
+    identity.store(directory)
 }
 
-fn write_snapshot(folder: &mut dyn Disk, machine: &mut Machine, meta: Meta) -> Result<(), OpenError> {
+fn write_snapshot(directory: &mut dyn Disk, machine: &mut Machine, meta: Meta) -> Result<(), OpenError> {
     let (file, name) = (snapshot::TEMPORARY, snapshot::file(meta.index));
-    folder.create(file, 0).during("create", file)?;
+    directory.create(file, 0).during("create", file)?;
     let mut writer = snapshot::Writer::new(meta);
     machine.snapshot_begin();
     while let Some(block) = machine.snapshot_next(snapshot::BLOCK_BYTES) {
         let (offset, bytes) = writer.block(&block).map_err(|len| OpenError::Config {
             why: format!("the state has a part of {len} bytes, more than a snapshot holds"),
         })?;
-        folder.write(file, offset, &bytes).during("write", file)?;
+        directory.write(file, offset, &bytes).during("write", file)?;
     }
     let (offset, bytes) = writer.trailer();
-    folder.write(file, offset, &bytes).during("write", file)?;
-    folder.sync(file).during("sync", file)?;
-    Ok(rename_synced(folder, file, &name).during("rename", file)?)
+    directory.write(file, offset, &bytes).during("write", file)?;
+    directory.sync(file).during("sync", file)?;
+    Ok(rename_synced(directory, file, &name).during("rename", file)?)
 }
 
 #[cfg(test)]
@@ -312,12 +314,12 @@ mod tests {
             (&[MemberId(1)][..], true)
         );
         let issuer = backup.machine.issuer();
-        let mut folder = MemoryDisk::new();
-        let position = backup.restore(&mut folder, &restore(1 << 40, None)).unwrap();
+        let mut directory = MemoryDisk::new();
+        let position = backup.restore(&mut directory, &restore(1 << 40, None)).unwrap();
         assert!(position.index.0 >= 1 << 40);
         let mut tokens = vec![token];
         for round in 0..3u64 {
-            let mut new = Alone::start(folder.clone(), 2);
+            let mut new = Alone::start(directory.clone(), 2);
             assert!(new.member.is_leader());
             let machine = new.member.machine();
             assert_eq!((machine.issuer(), machine.compacted()), (issuer, Revision(1 << 40)));
@@ -341,17 +343,17 @@ mod tests {
         let (mut disk, file, _) = saved();
         let mut given = Vec::new();
         for moment in [1_700_000_000_000, 1_700_000_000_001] {
-            let mut folder = MemoryDisk::new();
+            let mut directory = MemoryDisk::new();
             let revision = revision_at(moment).0;
-            Backup::read(&mut disk, &file).unwrap().restore(&mut folder, &restore(revision, None)).unwrap();
-            let mut new = Alone::start(folder, 2);
+            Backup::read(&mut disk, &file).unwrap().restore(&mut directory, &restore(revision, None)).unwrap();
+            let mut new = Alone::start(directory, 2);
             given.extend((0..100).map(|i| new.lock(&format!("l{i}"), 9)));
         }
         assert!(given.is_sorted_by(|a, b| a < b), "{given:?}");
-        let mut folder = MemoryDisk::new();
+        let mut directory = MemoryDisk::new();
         let clone = restore(revision_at(1_700_000_000_002).0, Some((77, [8; 16])));
-        Backup::read(&mut disk, &file).unwrap().restore(&mut folder, &clone).unwrap();
-        let new = Alone::start(folder, 2);
+        Backup::read(&mut disk, &file).unwrap().restore(&mut directory, &clone).unwrap();
+        let new = Alone::start(directory, 2);
         assert_eq!((new.member.machine().cluster(), new.member.machine().issuer()), (77, [8; 16]));
     }
 
@@ -359,13 +361,13 @@ mod tests {
     fn what_must_not_be_restored_is_refused_and_writes_nothing() {
         let (mut disk, file, _) = saved();
         let backup = |disk: &mut MemoryDisk| Backup::read(disk, &file);
-        let mut folder = MemoryDisk::new();
+        let mut directory = MemoryDisk::new();
         let low = backup(&mut disk).unwrap().machine.revision().0;
-        let error = backup(&mut disk).unwrap().restore(&mut folder, &restore(low, None)).unwrap_err();
+        let error = backup(&mut disk).unwrap().restore(&mut directory, &restore(low, None)).unwrap_err();
         assert!(matches!(&error, BackupError::Refused { why } if why.contains("above")), "{error}");
-        assert!(folder.names().is_empty());
-        folder.create("notes", 0).unwrap();
-        let error = backup(&mut disk).unwrap().restore(&mut folder, &restore(1 << 40, None)).unwrap_err();
+        assert!(directory.names().is_empty());
+        directory.create("notes", 0).unwrap();
+        let error = backup(&mut disk).unwrap().restore(&mut directory, &restore(1 << 40, None)).unwrap_err();
         assert!(matches!(&error, BackupError::NotEmpty { file } if file == "notes"), "{error}");
         let len = disk.edit(&file, |b| b.len()).unwrap();
         for at in [0, 30, len / 2, len - 1] {

@@ -11,7 +11,7 @@ pub(crate) const REQUEST_BYTES_MAX: usize = 64 << 20;
 pub struct Config {
     pub member: MemberId,
     pub name: String,
-    /// The name of the cluster, from the flags. A data folder of another cluster is refused.
+    /// The name of the cluster, from the flags. A data directory of another cluster is refused.
     pub cluster_token: String,
     /// All members of a new cluster, including this one: id, name, address. Empty for a member
     /// alone.
@@ -39,7 +39,7 @@ pub struct Config {
     pub seed: u64,
     /// Random for each start, so that no answer reaches a caller of an earlier life.
     pub boot: u64,
-    /// Random bytes: the storage id of a new folder, and the issuer id of a new cluster.
+    /// Random bytes: the storage id of a new directory, and the issuer id of a new cluster.
     pub random: [u8; 32],
 
     /// Each start fills a segment of this length with zeros before it answers.

@@ -1,4 +1,4 @@
-//! The data folder, reduced to the few calls that a member makes.
+//! The data directory, reduced to the few calls that a member makes.
 //!
 //! Nothing above this trait touches a file. So the simulator can lose, tear, refuse and flip
 //! anything.
@@ -6,7 +6,7 @@
 //! # Assumptions about a disk
 //!
 //! - A write is durable once `sync` of its file has returned.
-//! - A new name, a rename or a removal is durable once `sync_folder` has returned.
+//! - A new name, a rename or a removal is durable once `sync_directory` has returned.
 //! - An unsynced write may be on disk completely, in part, or not at all, with its sectors in any
 //!   order.
 
@@ -19,7 +19,7 @@ pub(crate) use tests::MemoryDisk;
 /// No file that `read_if_there` reads is longer.
 const SMALL_FILE_BYTES: usize = 1 << 20;
 
-/// A folder of plain files. Names contain no separators.
+/// A directory of plain files. Names contain no separators.
 pub trait Disk: Send {
     fn list(&mut self) -> io::Result<Vec<String>>;
     fn len(&mut self, name: &str) -> io::Result<u64>;
@@ -37,10 +37,10 @@ pub trait Disk: Send {
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()>;
     fn remove(&mut self, name: &str) -> io::Result<()>;
     /// Makes new names, renames and removals durable.
-    fn sync_folder(&mut self) -> io::Result<()>;
+    fn sync_directory(&mut self) -> io::Result<()>;
     /// How many bytes can still be added to files.
     fn free_bytes(&mut self) -> io::Result<u64>;
-    /// How many more bytes can be written because they are reserved for this folder.
+    /// How many more bytes can be written because they are reserved for this directory.
     fn kept_bytes(&mut self) -> u64 {
         0
     }
@@ -49,7 +49,7 @@ pub trait Disk: Send {
 /// Renames a file, and makes its new name durable.
 pub(crate) fn rename_synced(disk: &mut dyn Disk, from: &str, to: &str) -> io::Result<()> {
     disk.rename(from, to)?;
-    disk.sync_folder()
+    disk.sync_directory()
 }
 
 pub(crate) fn remove_if_there(disk: &mut dyn Disk, name: &str) -> io::Result<()> {
@@ -79,16 +79,16 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-    /// A folder in memory. Clones share it, as a member and the worker that runs its jobs share a
-    /// real one.
+    /// A directory in memory. Clones share it, as a member and the worker that runs its jobs share
+    /// a real one.
     ///
     /// A crash undoes whole writes that were not synced; names are durable at once. The faulty disk
     /// of the simulator is stricter.
     #[derive(Clone, Debug, Default)]
-    pub(crate) struct MemoryDisk(Arc<Mutex<Folder>>);
+    pub(crate) struct MemoryDisk(Arc<Mutex<Directory>>);
 
     #[derive(Debug)]
-    struct Folder {
+    struct Directory {
         files: BTreeMap<String, File>,
         capacity: u64,
         fail_syncs: bool,
@@ -96,7 +96,7 @@ mod tests {
         writes: u64,
     }
 
-    impl Default for Folder {
+    impl Default for Directory {
         fn default() -> Self {
             Self { files: BTreeMap::new(), capacity: u64::MAX, fail_syncs: false, syncs: 0, writes: 0 }
         }
@@ -129,7 +129,7 @@ mod tests {
         }
     }
 
-    impl Folder {
+    impl Directory {
         fn file(&mut self, name: &str) -> io::Result<&mut File> {
             self.files.get_mut(name).ok_or_else(|| io::Error::new(io::ErrorKind::NotFound, format!("no file {name}")))
         }
@@ -153,41 +153,41 @@ mod tests {
 
         /// Loses every write that was not synced.
         pub(crate) fn crash(&self) {
-            self.folder().files.values_mut().for_each(File::lose_unsynced);
+            self.directory().files.values_mut().for_each(File::lose_unsynced);
         }
 
-        /// A separate folder with the same content.
+        /// A separate directory with the same content.
         pub(crate) fn copy(&self) -> Self {
-            let folder = self.folder();
-            let files = folder.files.clone();
-            Self(Arc::new(Mutex::new(Folder { files, capacity: folder.capacity, ..Folder::default() })))
+            let directory = self.directory();
+            let files = directory.files.clone();
+            Self(Arc::new(Mutex::new(Directory { files, capacity: directory.capacity, ..Directory::default() })))
         }
 
         pub(crate) fn set_capacity(&self, bytes: u64) {
-            self.folder().capacity = bytes;
+            self.directory().capacity = bytes;
         }
 
         /// From now on every sync fails, or none.
         pub(crate) fn fail_syncs(&self, fail: bool) {
-            self.folder().fail_syncs = fail;
+            self.directory().fail_syncs = fail;
         }
 
         /// The bytes of a file, to read or to damage.
         pub(crate) fn edit<R>(&self, name: &str, edit: impl FnOnce(&mut Vec<u8>) -> R) -> Option<R> {
-            self.folder().files.get_mut(name).map(|f| edit(&mut f.data))
+            self.directory().files.get_mut(name).map(|f| edit(&mut f.data))
         }
 
         pub(crate) fn names(&self) -> Vec<String> {
-            self.folder().files.keys().cloned().collect()
+            self.directory().files.keys().cloned().collect()
         }
 
         /// The number of writes and syncs of files.
         pub(crate) fn counts(&self) -> (u64, u64) {
-            let folder = self.folder();
-            (folder.writes, folder.syncs)
+            let directory = self.directory();
+            (directory.writes, directory.syncs)
         }
 
-        fn folder(&self) -> MutexGuard<'_, Folder> {
+        fn directory(&self) -> MutexGuard<'_, Directory> {
             self.0.lock().unwrap_or_else(PoisonError::into_inner)
         }
     }
@@ -198,71 +198,71 @@ mod tests {
         }
 
         fn len(&mut self, name: &str) -> io::Result<u64> {
-            Ok(self.folder().file(name)?.data.len() as u64)
+            Ok(self.directory().file(name)?.data.len() as u64)
         }
 
         fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-            let mut folder = self.folder();
-            let data = &folder.file(name)?.data;
+            let mut directory = self.directory();
+            let data = &directory.file(name)?.data;
             let start = data.len().min(offset as usize);
             Ok(data[start..data.len().min(start.saturating_add(len))].to_vec())
         }
 
         fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
-            let mut folder = self.folder();
-            if folder.files.contains_key(name) {
+            let mut directory = self.directory();
+            if directory.files.contains_key(name) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
             }
-            folder.room_for(zeros)?;
-            folder.files.insert(name.to_owned(), File { data: vec![0; zeros as usize], undo: Vec::new() });
+            directory.room_for(zeros)?;
+            directory.files.insert(name.to_owned(), File { data: vec![0; zeros as usize], undo: Vec::new() });
             Ok(())
         }
 
         fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
-            let mut folder = self.folder();
+            let mut directory = self.directory();
             let end = offset + data.len() as u64;
-            let grows = end.saturating_sub(folder.file(name)?.data.len() as u64);
+            let grows = end.saturating_sub(directory.file(name)?.data.len() as u64);
             if grows > 0 {
-                folder.room_for(grows)?;
+                directory.room_for(grows)?;
             }
-            folder.writes += 1;
-            folder.file(name)?.write(offset as usize, data);
+            directory.writes += 1;
+            directory.file(name)?.write(offset as usize, data);
             Ok(())
         }
 
         fn sync(&mut self, name: &str) -> io::Result<()> {
-            let mut folder = self.folder();
-            folder.syncs += 1;
-            if folder.fail_syncs {
+            let mut directory = self.directory();
+            directory.syncs += 1;
+            if directory.fail_syncs {
                 return Err(io::Error::other("the sync failed"));
             }
-            folder.file(name)?.undo.clear();
+            directory.file(name)?.undo.clear();
             Ok(())
         }
 
         fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-            let mut folder = self.folder();
-            folder.file(from)?;
-            if let Some(file) = folder.files.remove(from) {
-                folder.files.insert(to.to_owned(), file);
+            let mut directory = self.directory();
+            directory.file(from)?;
+            if let Some(file) = directory.files.remove(from) {
+                directory.files.insert(to.to_owned(), file);
             }
             Ok(())
         }
 
         fn remove(&mut self, name: &str) -> io::Result<()> {
-            let mut folder = self.folder();
-            folder.file(name)?;
-            folder.files.remove(name);
+            let mut directory = self.directory();
+            directory.file(name)?;
+            directory.files.remove(name);
             Ok(())
         }
 
-        fn sync_folder(&mut self) -> io::Result<()> {
+        fn sync_directory(&mut self) -> io::Result<()> {
             Ok(())
         }
 
         fn free_bytes(&mut self) -> io::Result<u64> {
-            let folder = self.folder();
-            Ok(folder.capacity.saturating_sub(folder.used()))
+            let directory = self.directory();
+            Ok(directory.capacity.saturating_sub(directory.used()))
         }
     }
 }

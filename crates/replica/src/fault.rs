@@ -3,11 +3,11 @@
 use std::fmt;
 use std::io;
 
-/// Why a folder was not opened. Nothing in it was changed, except for files of an interrupted
+/// Why a directory was not opened. Nothing in it was changed, except for files of an interrupted
 /// start.
 #[derive(Debug)]
 pub enum OpenError {
-    /// The folder holds a format that this release does not read.
+    /// The directory holds a format that this release does not read.
     OtherFormat {
         file: String,
         why: String,
@@ -48,22 +48,25 @@ pub enum OpenError {
 impl fmt::Display for OpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::OtherFormat { file, why } => write!(f, "the data folder is of another format: {file}: {why}"),
+            Self::OtherFormat { file, why } => write!(f, "the data directory is of another format: {file}: {why}"),
             Self::OtherCluster { found, wanted } => {
-                write!(f, "the data folder belongs to the cluster `{found}`, this member was started for `{wanted}`")
+                write!(f, "the data directory belongs to the cluster `{found}`, this member was started for `{wanted}`")
             }
             Self::OtherMember { found, found_name, wanted, wanted_name } => {
                 write!(
                     f,
-                    "the data folder belongs to member `{found_name}` ({found}), this one was started as `{wanted_name}` ({wanted})"
+                    "the data directory belongs to member `{found_name}` ({found}), this one was started as `{wanted_name}` ({wanted})"
                 )
             }
             Self::Damaged { file, offset, why } => {
-                write!(f, "the data folder is damaged: {file} at byte {offset}: {why}; the folder was not changed")
+                write!(
+                    f,
+                    "the data directory is damaged: {file} at byte {offset}: {why}; the directory was not changed"
+                )
             }
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { why } => write!(f, "the consensus library refused to start: {why}"),
-            Self::Io { doing, file, error } => write!(f, "cannot {doing} {file} in the data folder: {error}"),
+            Self::Io { doing, file, error } => write!(f, "cannot {doing} {file} in the data directory: {error}"),
             Self::Config { why } => write!(f, "the member's configuration is wrong: {why}"),
         }
     }
@@ -117,7 +120,7 @@ pub enum Fault {
     Consensus {
         why: String,
     },
-    /// The other members do not accept this folder as that of a member, or no longer.
+    /// The other members do not accept this directory as that of a member, or no longer.
     Expelled {
         why: String,
     },
@@ -132,7 +135,7 @@ impl fmt::Display for Fault {
             Self::Damaged { file, offset, why } => write!(f, "{file} is damaged at byte {offset}: {why}"),
             Self::Machine(fault) => write!(f, "the log cannot be applied: {fault}"),
             Self::Consensus { why } => write!(f, "consensus stopped: {why}"),
-            Self::Expelled { why } => write!(f, "this member cannot continue with its folder: {why}"),
+            Self::Expelled { why } => write!(f, "this member cannot continue with its directory: {why}"),
             Self::Stopped => write!(f, "the member has stopped"),
         }
     }

@@ -1,12 +1,12 @@
-//! The identity of a data folder: a small text file, written when the folder is created and never
-//! again.
+//! The identity of a data directory: a small text file, written when the directory is created and
+//! never again.
 //!
-//! A folder of another format, cluster or member is refused, and the error says which it is. The
-//! storage id is random for each folder, so a wiped folder gets a new one. The file is written last
-//! when a folder is created, so a folder that has it also has a log.
+//! A directory of another format, cluster or member is refused, and the error says which it is. The
+//! storage id is random for each directory, so a wiped directory gets a new one. The file is
+//! written last when a directory is created, so a directory that has it also has a log.
 //!
-//! A copy of the folder has the same identity. `member/standing.rs` explains how an older copy is
-//! detected.
+//! A copy of the directory has the same identity. `member/standing.rs` explains how an older copy
+//! is detected.
 
 use crate::disk::{Disk, read_if_there, rename_synced};
 use crate::fault::{DiskError, During, OpenError};
@@ -16,7 +16,7 @@ pub(crate) const FILE: &str = "identity";
 pub(crate) const TEMPORARY: &str = "identity.tmp";
 /// Has the number of the last start that was refused.
 pub(crate) const TURNED_AWAY: &str = "turned-away";
-const FIRST_LINE: &str = "tenure member folder, format ";
+const FIRST_LINE: &str = "tenure member directory, format ";
 const FORMAT: u32 = 1;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,14 +29,14 @@ pub(crate) struct Identity {
     pub(crate) storage: [u8; 16],
 }
 
-/// If the folder belongs to a member of this name: the id of the member and its cluster token. So a
-/// member that has joined with a token needs none for later starts.
+/// If the directory belongs to a member of this name: the id of the member and its cluster token.
+/// So a member that has joined with a token needs none for later starts.
 pub fn owner_of(disk: &mut dyn Disk, name: &str) -> Result<Option<(MemberId, String)>, OpenError> {
     let owner = identity_in(disk)?.filter(|owner| owner.name == name.escape_default().to_string());
     Ok(owner.map(|owner| (MemberId(owner.member), owner.cluster)))
 }
 
-/// The name of the member that owns the folder and its cluster token, for a start without these
+/// The name of the member that owns the directory and its cluster token, for a start without these
 /// flags. Both texts are escaped, as in the file.
 pub fn name_in(disk: &mut dyn Disk) -> Result<Option<(String, String)>, OpenError> {
     Ok(identity_in(disk)?.map(|owner| (owner.name, owner.cluster)))
@@ -101,8 +101,8 @@ impl Identity {
         Ok(put(disk, FILE, &self.encode())?)
     }
 
-    /// The seed for the checksums of this folder's records, so that bytes of another folder, or
-    /// bytes that a client has chosen, do not pass for a record.
+    /// The seed for the checksums of this directory's records, so that bytes of another directory,
+    /// or bytes that a client has chosen, do not pass for a record.
     pub(crate) fn seed(&self) -> u32 {
         crc32c::crc32c(&self.storage)
     }
@@ -146,7 +146,7 @@ pub(crate) fn put_refused_start(disk: &mut dyn Disk, boots: u64) -> Result<(), D
     put(disk, TURNED_AWAY, &[&boots[..], &crc32c::crc32c(&boots).to_le_bytes()].concat())
 }
 
-/// The number of the start that was refused, if the folder has not been accepted since.
+/// The number of the start that was refused, if the directory has not been accepted since.
 pub(crate) fn refused_start(disk: &mut dyn Disk) -> Result<Option<u64>, OpenError> {
     let Some(bytes) = read_if_there(disk, TURNED_AWAY)? else { return Ok(None) };
     match bytes.split_first_chunk() {
@@ -172,28 +172,28 @@ mod tests {
         let text = String::from_utf8(identity().encode()).unwrap();
         assert_eq!(
             text,
-            "tenure member folder, format 1\ncluster n0=a\\nb\nmember 7\nname n 0\nstorage abababababababababababababababab\ncrc32c 51fcb159\n"
+            "tenure member directory, format 1\ncluster n0=a\\nb\nmember 7\nname n 0\nstorage abababababababababababababababab\ncrc32c 51fcb159\n"
         );
         assert_eq!(Identity::check(text.as_bytes(), "n0=a\nb", 7, "n 0").unwrap(), identity());
     }
 
     #[test]
-    fn another_folder_is_refused_by_name() {
+    fn another_directory_is_refused_by_name() {
         let bytes = identity().encode();
         let refused =
             |bytes: &[u8], cluster, member| Identity::check(bytes, cluster, member, "n1").unwrap_err().to_string();
         assert_eq!(
             refused(&bytes, "other", 7),
-            "the data folder belongs to the cluster `n0=a\\nb`, this member was started for `other`"
+            "the data directory belongs to the cluster `n0=a\\nb`, this member was started for `other`"
         );
         assert_eq!(
             refused(&bytes, "n0=a\nb", 8),
-            "the data folder belongs to member `n 0` (7), this one was started as `n1` (8)"
+            "the data directory belongs to member `n 0` (7), this one was started as `n1` (8)"
         );
         let newer = String::from_utf8(bytes.clone()).unwrap().replace("format 1", "format 2");
         assert_eq!(
             refused(newer.as_bytes(), "n0=a\nb", 7),
-            "the data folder is of another format: identity: format 2, this release reads format 1"
+            "the data directory is of another format: identity: format 2, this release reads format 1"
         );
         for at in FIRST_LINE.len() + 2..bytes.len() - 1 {
             let mut flipped = bytes.clone();

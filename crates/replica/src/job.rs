@@ -1,8 +1,8 @@
 //! Slow disk work on which no answer waits, done beside the member.
 //!
 //! The member returns jobs, and the driver runs them in order on another thread, with its own
-//! handle of the folder. Then it hands back the results. A job touches only files that the member
-//! does not write meanwhile, and a failed one leaves nothing behind that counts.
+//! handle of the directory. Then it hands back the results. A job touches only files that the
+//! member does not write meanwhile, and a failed one leaves nothing behind that counts.
 
 use crate::disk::{Disk, remove_if_there, rename_synced};
 use crate::log::segment_file;
@@ -63,7 +63,7 @@ pub enum Job {
 }
 
 impl Job {
-    /// How many bytes it may add to the folder.
+    /// How many bytes it may add to the directory.
     pub(crate) fn bytes(&self) -> u64 {
         match self {
             Self::PrepareSegment { bytes, spare: None, .. } => *bytes,
@@ -134,7 +134,7 @@ fn run(disk: &mut dyn Disk, job: &Job) -> io::Result<Output> {
         }
         Job::Remove { name } => {
             disk.remove(name)?;
-            disk.sync_folder()?;
+            disk.sync_directory()?;
         }
     }
     Ok(Output::None)

@@ -82,7 +82,7 @@ pub struct LogEntry {
     pub is_left_out: bool,
 }
 
-/// The contents of the log in a folder that no member is using.
+/// The contents of the log in a directory that no member is using.
 #[derive(Clone, Debug)]
 pub struct LogFound {
     /// The first and the last entry. If there is none, `first` is larger.
@@ -91,11 +91,11 @@ pub struct LogFound {
     pub entry: Option<LogEntry>,
 }
 
-/// Finds an entry by its index, without changing the folder.
+/// Finds an entry by its index, without changing the directory.
 pub fn look_up(disk: &mut dyn Disk, index: u64) -> Result<LogFound, OpenError> {
     let identity = Identity::read(&disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?)?;
     let recovered = Log::inspect(disk, &identity)?;
-    let names = disk.list().during("list the folder of", identity::FILE)?;
+    let names = disk.list().during("list the directory of", identity::FILE)?;
     let covered = names.iter().filter_map(|name| snapshot::index_of(name)).max().unwrap_or(0);
     let left_out = LeftOut::read(disk)?;
     let entry = recovered.entries.iter().find(|entry| entry.index == index).map(|entry| LogEntry {
@@ -133,7 +133,7 @@ pub fn must_stay(entry: &LogEntry) -> Option<&'static str> {
     })
 }
 
-/// From its next start on, the member that owns the folder leaves the entry out.
+/// From its next start on, the member that owns the directory leaves the entry out.
 pub fn leave_out(disk: &mut dyn Disk, index: u64, term: u64) -> Result<(), OpenError> {
     let mut left_out = LeftOut::read(disk)?;
     if left_out.0.len() >= MAX && !left_out.0.contains_key(&index) {

@@ -4,8 +4,8 @@
 //!
 //! A member turns the requests of callers into entries of a log that a majority has on disk, and
 //! applies the entries to the state machine. It reads no clock, draws no random numbers, starts no
-//! thread and opens no socket: the caller provides time, random bytes and a folder. So the server
-//! and the simulator run the same code.
+//! thread and opens no socket: the caller provides time, random bytes and a directory. So the
+//! server and the simulator run the same code.
 //!
 //! # Guarantees
 //!
@@ -17,7 +17,7 @@
 //!
 //! # Requirements
 //!
-//! The folder has one owner at a time, jobs run in order, and the process stops after a `Fault`.
+//! The directory has one owner at a time, jobs run in order, and the process stops after a `Fault`.
 //!
 //! # Where to read on
 //!

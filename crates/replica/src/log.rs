@@ -71,7 +71,7 @@ pub(crate) fn is_ours(name: &str) -> bool {
     numbered(name, "log-").or_else(|| numbered(name, "spare-")).is_some()
 }
 
-/// Whether a file of the log has any record of the folder that its header names.
+/// Whether a file of the log has any record of the directory that its header names.
 pub(crate) fn holds_records(disk: &mut dyn Disk, name: &str) -> Result<bool, OpenError> {
     let Some(id) = numbered(name, "log-") else { return Ok(false) };
     let data = read_file(disk, id)?;
@@ -239,8 +239,8 @@ impl Recovered {
 }
 
 impl Log {
-    /// Creates the log of a new folder: one short segment with a header, synced. Everything up to
-    /// entry `before` (index and term) is committed, and in a snapshot.
+    /// Creates the log of a new directory: one short segment with a header, synced. Everything up
+    /// to entry `before` (index and term) is committed, and in a snapshot.
     pub(crate) fn create(
         disk: &mut dyn Disk,
         identity: &Identity,
@@ -255,8 +255,8 @@ impl Log {
         Ok((log, contents))
     }
 
-    /// Reads the log of an existing folder and prepares it for writing. Entries up to `covered` are
-    /// in a snapshot.
+    /// Reads the log of an existing directory and prepares it for writing. Entries up to `covered`
+    /// are in a snapshot.
     pub(crate) fn open(
         disk: &mut dyn Disk,
         identity: &Identity,
@@ -273,7 +273,7 @@ impl Log {
         Ok((log, recovered))
     }
 
-    /// Reads the log of an existing folder without changing anything.
+    /// Reads the log of an existing directory without changing anything.
     pub(crate) fn inspect(disk: &mut dyn Disk, identity: &Identity) -> Result<Recovered, OpenError> {
         Files::find(disk, identity)?.read(disk, identity).map(|(recovered, ..)| recovered)
     }
@@ -356,7 +356,7 @@ impl Log {
         disk.rename(PREPARE_TEMPORARY, &file).during("rename", &file)?;
         let header = self.header(id, previous, before, len);
         write_synced(disk, &file, 0, &header.encode())?;
-        disk.sync_folder().during("sync the folder of", &file)?;
+        disk.sync_directory().during("sync the directory of", &file)?;
         self.segments.push_back(Segment { id, first_index: before.0 + 1, len, end, marks: Vec::new() });
         self.proven = 0;
         self.note_written(HEADER_BYTES as u32, end);
@@ -395,7 +395,7 @@ impl Log {
             }
             self.spares.insert(spare);
         }
-        Ok(disk.sync_folder().during("sync the folder of", "the log")?)
+        Ok(disk.sync_directory().during("sync the directory of", "the log")?)
     }
 
     // Records to write. They do not count before `flush` has returned.
@@ -753,13 +753,13 @@ impl Files {
             }
         }
         if chain.is_empty() {
-            // A folder with an identity once had a log.
+            // A directory with an identity once had a log.
             return Err(match ids.last() {
                 Some(newest) => no_header(*newest, "is missing, and no other segment of the log has one"),
                 None => OpenError::Damaged {
                     file: crate::identity::FILE.to_owned(),
                     offset: 0,
-                    why: "the folder is in use since this file was written, but no log is left".to_owned(),
+                    why: "the directory is in use since this file was written, but no log is left".to_owned(),
                 },
             });
         }
@@ -838,7 +838,7 @@ fn read_header(disk: &mut dyn Disk, id: u64, identity: &Identity) -> Result<Opti
     match Header::decode(&bytes) {
         Ok(Some(header)) if header.segment != id => Ok(None),
         Ok(Some(header)) if header.storage != identity.storage || header.member != identity.member => {
-            other("it belongs to the folder of another member".to_owned())
+            other("it belongs to the directory of another member".to_owned())
         }
         Ok(header) => Ok(header),
         Err(found) => other(format!("format {found}, this release reads format {}", record::FORMAT)),

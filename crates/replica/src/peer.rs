@@ -34,9 +34,9 @@ pub struct Hello {
     pub name: String,
     /// Random for each start.
     pub boot: u64,
-    /// Random for each folder.
+    /// Random for each directory.
     pub storage: [u8; 16],
-    /// Rises with each start of the folder.
+    /// Rises with each start of the directory.
     pub boots: u64,
     /// The last entry of its log.
     pub last_term: u64,
@@ -85,7 +85,7 @@ impl Hello {
 /// Why a member refuses to talk to another, and what helps.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PeerRefusal {
-    /// The refused member must stop: with this folder it cannot be a member.
+    /// The refused member must stop: with this directory it cannot be a member.
     pub fatal: bool,
     pub why: String,
 }

@@ -1,8 +1,8 @@
 //! The bytes of the log: the header of a segment and the records after it. docs/formats.md shows
 //! them.
 //!
-//! A record is recognised only at the position, in the segment and in the folder for which it was
-//! written. So neither leftovers of a reused file nor bytes in a client's value can pass for a
+//! A record is recognised only at the position, in the segment and in the directory for which it
+//! was written. So neither leftovers of a reused file nor bytes in a client's value can pass for a
 //! record. Any bytes can be decoded without a panic.
 //!
 //! All numbers are little endian.
@@ -303,7 +303,7 @@ mod tests {
         let record = record_at(&segment, 4096, 7, 3).unwrap();
         assert_eq!((record.kind, record.synced), (Kind::Entries, 4000));
         assert_eq!(take_entries(&record.body), Some((8, entries())));
-        assert!(record_at(&segment, 4096, 8, 3).is_none(), "another folder");
+        assert!(record_at(&segment, 4096, 8, 3).is_none(), "another directory");
         assert!(record_at(&segment, 4096, 7, 4).is_none(), "another life of the file");
         assert!(record_at(&segment.slice(8..), 4088, 7, 3).is_none(), "another place");
     }

@@ -50,7 +50,7 @@ pub(crate) struct Logins {
     admin: Vec<u8>,
 }
 
-/// Anyone who can read the data folder may do everything, so a lost password does not lock the
+/// Anyone who can read the data directory may do everything, so a lost password does not lock the
 /// operator out.
 const ADMIN_FILE: &str = "admin.token";
 /// How long a call waits to learn whether access control is still off. Stale reads must work

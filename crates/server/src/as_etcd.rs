@@ -35,7 +35,7 @@ pub(crate) async fn settle(config: &mut Config, disk: &mut FsDisk) -> Result<(),
             config.cluster_token = token;
         }
         if config.name.escape_default().to_string() != name {
-            tracing::info!("the member in the data folder keeps its name {name}");
+            tracing::info!("the member in the data directory keeps its name {name}");
             rename(config, name);
         }
         return Ok(());

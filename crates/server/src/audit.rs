@@ -381,7 +381,7 @@ fn open(path: &Path) -> io::Result<File> {
 
 fn cannot_open(path: &Path, error: &io::Error) -> String {
     let hint = match error.kind() {
-        io::ErrorKind::NotFound => "create its folder first",
+        io::ErrorKind::NotFound => "create its directory first",
         io::ErrorKind::PermissionDenied => "this user must be allowed to write it",
         _ => "name a file that can be written, or `-` for standard error",
     };

@@ -1,4 +1,4 @@
-//! Backups without a server: reads a backup file, and makes the folder of a new lone member from
+//! Backups without a server: reads a backup file, and makes the directory of a new lone member from
 //! it.
 //!
 //! The first revision of a restored state is derived from the clock, but only if the clock is not
@@ -16,7 +16,7 @@ pub use tenure_replica::{Backup, BackupError};
 use tenure_replica::{Disk, Restore, revision_at};
 
 use crate::core::disk_fs::{FsDisk, read_at_most};
-use crate::{FolderError, member_id};
+use crate::{DirectoryError, member_id};
 
 /// The settings of a restore.
 #[derive(Clone, Debug)]
@@ -48,7 +48,7 @@ pub enum RestoreError {
     #[error("{0}")]
     Backup(BackupError),
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Directory(#[from] DirectoryError),
     #[error(
         "the clock of this machine is {} s behind the time of the backup, so revisions derived from it may have been issued before: set the clock, or set the first revision with --revision", .0.as_secs().max(1)
     )]
@@ -91,10 +91,10 @@ pub fn restore(config: &RestoreConfig) -> Result<Restored, RestoreError> {
     let storage = random()?;
     let (name, cluster_token) = (config.name.clone(), config.cluster_token.clone());
     let member = member_id(&name, &cluster_token);
-    let mut folder = FsDisk::open(&config.data_dir, true)?;
+    let mut directory = FsDisk::open(&config.data_dir, true)?;
     let wanted = Restore { member, name, cluster_token, revision, identity, storage };
-    let position = backup.restore(&mut folder, &wanted).map_err(RestoreError::Backup)?;
-    folder.keep_private();
+    let position = backup.restore(&mut directory, &wanted).map_err(RestoreError::Backup)?;
+    directory.keep_private();
     Ok(Restored { member, cluster, issuer, revision, index: position.index.0, backup_revision })
 }
 
@@ -119,19 +119,19 @@ fn by_clock(file: &Path, backup: Revision) -> Result<Revision, RestoreError> {
     Ok(by_clock)
 }
 
-/// Call this before anything is written: the folder may belong to another program. Subfolders
-/// count, too.
-pub(crate) fn check_empty(folder: &Path) -> Result<(), RestoreError> {
-    let entries = match std::fs::read_dir(folder) {
+/// Call this before anything is written: the directory may belong to another program.
+/// Subdirectories count, too.
+pub(crate) fn check_empty(directory: &Path) -> Result<(), RestoreError> {
+    let entries = match std::fs::read_dir(directory) {
         Ok(entries) => entries,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        Err(error) => return Err(FolderError::Access(folder.to_owned(), error).into()),
+        Err(error) => return Err(DirectoryError::Access(directory.to_owned(), error).into()),
     };
     for entry in entries {
-        let name = entry.map_err(|error| FolderError::Access(folder.to_owned(), error))?.file_name();
-        // An empty volume has this folder.
+        let name = entry.map_err(|error| DirectoryError::Access(directory.to_owned(), error))?.file_name();
+        // An empty volume has this directory.
         if name != "lost+found" {
-            let file = folder.join(name).display().to_string();
+            let file = directory.join(name).display().to_string();
             return Err(RestoreError::Backup(BackupError::NotEmpty { file }));
         }
     }
@@ -217,7 +217,7 @@ impl Disk for ReadOnly {
         Err(refused())
     }
 
-    fn sync_folder(&mut self) -> io::Result<()> {
+    fn sync_directory(&mut self) -> io::Result<()> {
         Err(refused())
     }
 

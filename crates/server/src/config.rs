@@ -15,9 +15,9 @@ use crate::clock;
 pub(crate) const DEFAULT_CLUSTER_TOKEN: &str = "tenure-cluster";
 /// A message may exceed the request limit by this much, as in etcd.
 pub(crate) const MESSAGE_OVERHEAD_BYTES: usize = 512 << 10;
-/// A file in the data folder: the certificates that were revoked.
+/// A file in the data directory: the certificates that were revoked.
 pub const REVOKED_FILE: &str = "revoked.crl";
-/// While this file is in the data folder, clients cannot speak plain text.
+/// While this file is in the data directory, clients cannot speak plain text.
 pub const TLS_ONLY_FILE: &str = "tls-only";
 
 /// All settings of `tenure serve`.
@@ -56,7 +56,7 @@ pub struct Config {
     /// The operator's certificates for connections between members, instead of a secret.
     pub peer_tls: Option<TlsFiles>,
     /// TLS for the client port. What follows from other settings (`plain_text`, `tls_only`, the
-    /// revocation list of the data folder) is added at the start.
+    /// revocation list of the data directory) is added at the start.
     pub client_tls: Option<TlsSettings>,
     /// The output of `tenure member add`: this is a new member of a running cluster.
     pub join: Option<String>,

@@ -1,10 +1,10 @@
-//! Makes the folder of a new member from the state of an etcd, or from the nodes of a ZooKeeper.
+//! Makes the directory of a new member from the state of an etcd, or from the nodes of a ZooKeeper.
 //!
 //! - Keys, values, versions, revisions, history, leases, users with their passwords, and roles stay
 //!   the same, and the next change gets the next revision.
 //! - Leases run only once the new member serves, and each has its whole time then.
 //! - A file that was truncated or changed is refused, because its hash is wrong.
-//! - The result is read again and compared. No member starts with an incomplete folder.
+//! - The result is read again and compared. No member starts with an incomplete directory.
 //!
 //! Files without a hash, such as a copy of `member/snap/db`, may lack the newest changes, which are
 //! in the log of that member.
@@ -40,7 +40,7 @@ const PAGE_MULTIPLE: u64 = 512;
 pub enum ImportError {
     #[error("{} cannot be read: {error}", .path.display())]
     Unreadable { path: PathBuf, error: io::Error },
-    #[error("{} has no hash at its end: it is incomplete, or it is a copy from a data folder instead of a snapshot", .0.display())]
+    #[error("{} has no hash at its end: it is incomplete, or it is a copy from a data directory instead of a snapshot", .0.display())]
     NoHash(PathBuf),
     #[error("{} is damaged: its SHA-256 is not the one at its end", .0.display())]
     WrongHash(PathBuf),
@@ -48,10 +48,10 @@ pub enum ImportError {
     Damaged { path: PathBuf, error: tenure_bolt::Error },
     #[error("the source sent invalid data: {0}")]
     Unfit(String),
-    #[error("the data in {} differs from the source: {read} there, {written} here", .folder.display())]
-    Differs { folder: PathBuf, read: Sum, written: Sum },
+    #[error("the data in {} differs from the source: {read} there, {written} here", .directory.display())]
+    Differs { directory: PathBuf, read: Sum, written: Sum },
     #[error(transparent)]
-    Folder(#[from] RestoreError),
+    Directory(#[from] RestoreError),
 }
 
 /// The number of keys or nodes, and a SHA-256 over all that belongs to them.
@@ -335,7 +335,7 @@ impl Imported {
         key
     }
 
-    /// Makes the folder for the first member of a new cluster. Call [`Self::settle`] first.
+    /// Makes the directory for the first member of a new cluster. Call [`Self::settle`] first.
     pub fn found(mut self, data_dir: &Path, name: &str, cluster_token: &str) -> Result<Founded, ImportError> {
         backup::check_empty(data_dir)?;
         let (cluster, issuer, storage) = (backup::cluster_id()?, backup::random()?, backup::random()?);
@@ -354,24 +354,24 @@ impl Imported {
             identity: None,
             storage,
         };
-        let mut folder = FsDisk::open(data_dir, true).map_err(RestoreError::from)?;
-        let written: Result<(), BackupError> = found(&mut folder, &mut machine, &restore);
+        let mut directory = FsDisk::open(data_dir, true).map_err(RestoreError::from)?;
+        let written: Result<(), BackupError> = found(&mut directory, &mut machine, &restore);
         written.map_err(RestoreError::Backup)?;
-        folder.keep_private();
+        directory.keep_private();
         // Free the state first, so that it is not in memory twice.
         drop(machine);
-        let written = sum_of(&load(&mut folder, &format!("snapshot-{index:016x}")).map_err(RestoreError::Backup)?);
+        let written = sum_of(&load(&mut directory, &format!("snapshot-{index:016x}")).map_err(RestoreError::Backup)?);
         if written != read {
-            return Err(ImportError::Differs { folder: data_dir.to_owned(), read, written });
+            return Err(ImportError::Differs { directory: data_dir.to_owned(), read, written });
         }
         Ok(Founded { member, cluster, issuer, sum: written })
     }
 }
 
 /// Reads a snapshot back. Unlike [`backup::read`], this spends no time on a hash of the file.
-fn load(folder: &mut FsDisk, file: &str) -> Result<Machine, BackupError> {
+fn load(directory: &mut FsDisk, file: &str) -> Result<Machine, BackupError> {
     let mut loader = Loader::new();
-    read_blocks(folder, file, |_, block| loader.push(block).map_err(|error| error.to_string()))?;
+    read_blocks(directory, file, |_, block| loader.push(block).map_err(|error| error.to_string()))?;
     loader.finish().map_err(|error| BackupError::Damaged { file: file.to_owned(), offset: 0, why: error.to_string() })
 }
 

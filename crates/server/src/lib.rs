@@ -10,8 +10,8 @@
 //! - What was acknowledged is applied and, unless `fsync` is off, on disk.
 //! - If a server cannot start, the error is one sentence that says what to do.
 //! - `stop` answers open calls, or reports that their outcome is unknown, and closes the data
-//!   folder.
-//! - A second server on the same folder is refused.
+//!   directory.
+//! - A second server on the same directory is refused.
 #![cfg_attr(test, allow(clippy::unwrap_used))]
 
 mod access;
@@ -48,7 +48,7 @@ pub use crate::config::{
 pub(crate) use crate::config::{member_id, plain};
 pub(crate) use crate::context::Context;
 pub use crate::core::applying::{LogError, StoppedLog, Stuck, Tried};
-pub use crate::core::disk_fs::FolderError;
+pub use crate::core::disk_fs::DirectoryError;
 pub use crate::core::driver::Ending;
 pub use crate::doors::http::Front;
 pub use crate::doors::pages::{ETCD_CLUSTER_VERSION, ETCD_VERSION};

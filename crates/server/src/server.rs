@@ -102,7 +102,7 @@ impl Server {
             false => None,
         };
         let opened = disk.clone();
-        // Reading a folder may take seconds, and must not block the runtime.
+        // Reading a directory may take seconds, and must not block the runtime.
         let opening = tokio::task::spawn_blocking(move || Member::open(opened, member_config, clock::now()));
         let member = opening.await.map_err(|error| StartError::Fault(error.to_string()))??;
         disk.keep_private();
@@ -246,7 +246,7 @@ impl Server {
         self.driver.ended().await
     }
 
-    /// Lets calls finish, then closes the folder. It can be called again.
+    /// Lets calls finish, then closes the directory. It can be called again.
     pub async fn stop(&self) {
         // Hand over leadership first, so that the next requests find a leader.
         self.driver.begin_stop().await;
@@ -292,11 +292,11 @@ fn open_audit(config: &Config) -> Result<Option<Arc<Audit>>, StartError> {
 }
 
 fn log_start(config: &Config, status: &Status, is_new: bool) {
-    let folder = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
+    let directory = std::path::absolute(&config.data_dir).unwrap_or_else(|_| config.data_dir.clone());
     let mebibytes = (status.log_file_bytes + status.snapshot_bytes) as f64 / f64::from(1 << 20);
     let state = if is_new { "which is new".to_owned() } else { format!("which has {mebibytes:.1} MiB") };
     let version = env!("CARGO_PKG_VERSION");
-    tracing::info!("Tenure {version}, member {}, data folder {}, {state}", config.name, folder.display());
+    tracing::info!("Tenure {version}, member {}, data directory {}, {state}", config.name, directory.display());
 }
 
 /// TLS of a port for clients, if it is configured.

@@ -12,7 +12,7 @@ use crate::config::{
     Compaction, Config, DEFAULT_CLUSTER_TOKEN, MESSAGE_OVERHEAD_BYTES, member_id, plain, takes_plain_text,
 };
 use crate::core::applying::Stuck;
-use crate::core::disk_fs::{FolderError, FsDisk};
+use crate::core::disk_fs::{DirectoryError, FsDisk};
 use crate::limits::probe_targets::Targets;
 use crate::peers::join_token::JoinToken;
 use crate::{reach, sites};
@@ -47,14 +47,14 @@ pub enum StartError {
     #[error("{0}")]
     Setting(String),
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Directory(#[from] DirectoryError),
     #[error("{0}")]
     Member(#[from] tenure_replica::OpenError),
     #[error(transparent)]
     Stuck(#[from] Stuck),
     #[error("the system gives no random numbers: {0}")]
     Random(getrandom::Error),
-    #[error("cannot write the administrator's token to the data folder: {0}")]
+    #[error("cannot write the administrator's token to the data directory: {0}")]
     Logins(io::Error),
     #[error("cannot start a thread: {0}")]
     Thread(io::Error),
@@ -191,8 +191,8 @@ pub(crate) fn peer_listen_address(config: &Config, is_secure: bool) -> Result<So
     Ok(address)
 }
 
-/// The settings of the replica. Flags, join token and data folder say which member of which cluster
-/// it is.
+/// The settings of the replica. Flags, join token and data directory say which member of which
+/// cluster it is.
 pub(crate) fn member_config(
     config: &Config,
     disk: &mut FsDisk,
@@ -211,7 +211,7 @@ pub(crate) fn member_config(
         (own, cluster_token) = (token.member, token.cluster_token);
     } else {
         peers = static_members(config)?;
-        // A folder keeps the id that it was made with. Its state knows the other members.
+        // A directory keeps the id that it was made with. Its state knows the other members.
         if let Some((id, token)) = known.filter(|(id, _)| *id != own) {
             peers.clear();
             own = id;

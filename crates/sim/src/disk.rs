@@ -1,10 +1,10 @@
-//! A seeded data folder that fails in every way that a real disk may.
+//! A seeded data directory that fails in every way that a real disk may.
 //!
 //! # Faults
 //!
 //! - Synced data survives a loss of power. Unsynced writes are kept, dropped, torn at sectors of
-//!   512 bytes, and kept out of order. Changes of names without a later `sync_folder` are lost or
-//!   kept one by one.
+//!   512 bytes, and kept out of order. Changes of names without a later `sync_directory` are lost
+//!   or kept one by one.
 //! - On demand it fails calls, fills up, loses pages in a failed sync, flips bits while the member
 //!   is down, and dies at a chosen call.
 //!
@@ -15,8 +15,8 @@
 //! # Limits
 //!
 //! Sectors are written completely or not at all, reads return the stored bytes, and the disk does
-//! not wear out. Clones share one folder, as the member and its worker share a real one; they run
-//! in one thread.
+//! not wear out. Clones share one directory, as the member and its worker share a real one; they
+//! run in one thread.
 
 use crate::random::Random;
 use crate::trace::Counts;
@@ -28,17 +28,17 @@ use tenure_replica::Disk;
 /// The unit that a disk writes atomically.
 const SECTOR: u64 = 512;
 
-/// A shared simulated folder.
+/// A shared simulated directory.
 #[derive(Clone, Default)]
-pub struct SimDisk(Arc<Mutex<Folder>>);
+pub struct SimDisk(Arc<Mutex<Directory>>);
 
 #[derive(Clone, Default)]
-struct Folder {
+struct Directory {
     /// Files by identity. A name refers to one of them, and a file without a name is lost.
     files: BTreeMap<u64, File>,
     names: BTreeMap<String, u64>,
     durable_names: BTreeMap<String, u64>,
-    /// Changes of names since the last `sync_folder`, oldest first.
+    /// Changes of names since the last `sync_directory`, oldest first.
     pending_names: Vec<NameChange>,
     next_file: u64,
     random: Random,
@@ -91,7 +91,7 @@ pub enum Lie {
     /// Reports a file as synced without doing it.
     Sync,
     /// Reports names as synced without doing it.
-    SyncFolder,
+    SyncDirectory,
     /// Loses a sector of a synced file at a loss of power.
     LoseSector,
 }
@@ -106,69 +106,69 @@ pub struct Flip {
 
 impl SimDisk {
     pub fn new(random: Random) -> Self {
-        Self(Arc::new(Mutex::new(Folder { random, ..Folder::default() })))
+        Self(Arc::new(Mutex::new(Directory { random, ..Directory::default() })))
     }
 
-    /// A separate folder with the same content and the same future, but without faults or a planned
-    /// death.
+    /// A separate directory with the same content and the same future, but without faults or a
+    /// planned death.
     pub fn copy(&self) -> Self {
-        let folder = self.folder().clone();
+        let directory = self.directory().clone();
         let faults = Faults::default();
-        Self(Arc::new(Mutex::new(Folder { faults, die_at: None, dead: false, capacity: None, ..folder })))
+        Self(Arc::new(Mutex::new(Directory { faults, die_at: None, dead: false, capacity: None, ..directory })))
     }
 
     pub fn set_faults(&self, faults: Faults) {
-        self.folder().faults = faults;
+        self.directory().faults = faults;
     }
 
     pub fn set_lie(&self, lie: Option<Lie>) {
-        self.folder().lie = lie;
+        self.directory().lie = lie;
     }
 
     /// Limits the free space to this many bytes; `None` removes the limit.
     pub fn set_room(&self, more: Option<u64>) {
-        let mut folder = self.folder();
-        folder.capacity = more.map(|more| folder.used() + more);
+        let mut directory = self.directory();
+        directory.capacity = more.map(|more| directory.used() + more);
     }
 
     /// Dies after this many more calls.
     pub fn die_after(&self, calls: Option<u64>) {
-        let mut folder = self.folder();
-        folder.die_at = calls.map(|n| folder.calls + n);
+        let mut directory = self.directory();
+        directory.die_at = calls.map(|n| directory.calls + n);
     }
 
     /// Whether the planned death has come: every call fails until the power returns.
     pub fn is_dead(&self) -> bool {
-        self.folder().dead
+        self.directory().dead
     }
 
     pub fn counts(&self) -> Counts {
-        self.folder().counts.clone()
+        self.directory().counts.clone()
     }
 
     /// The newest write to the log: its file and where it began.
     pub fn last_log_write(&self) -> Option<(String, u64)> {
-        self.folder().last_write.clone()
+        self.directory().last_write.clone()
     }
 
     /// Whether a position belongs to what the last sync of its log segment made durable. No later
     /// record on the disk may confirm that sync yet.
     pub fn is_in_last_batch(&self, flip: &Flip) -> bool {
         // A segment that was never synced may still be on disk, and no record confirms it.
-        self.folder().synced.get(&flip.name).is_none_or(|start| flip.offset >= *start)
+        self.directory().synced.get(&flip.name).is_none_or(|start| flip.offset >= *start)
     }
 
     /// The process is gone, but the machine still runs: everything written can be read, and may
     /// still be lost.
     pub fn process_killed(&self) {
-        let mut folder = self.folder();
-        folder.dead = false;
-        folder.die_at = None;
+        let mut directory = self.directory();
+        directory.dead = false;
+        directory.die_at = None;
     }
 
     /// The power was lost and has returned. Decides which unsynced writes survive.
     pub fn power_lost(&self) {
-        self.folder().lose_power();
+        self.directory().lose_power();
     }
 
     /// Flips one bit of a file. `None` if there are no bytes.
@@ -191,9 +191,9 @@ impl SimDisk {
 
     /// Flipping twice restores the bit.
     pub fn apply_flip(&self, flip: &Flip) {
-        let mut folder = self.folder();
-        let Some(&id) = folder.names.get(&flip.name) else { return };
-        let Some(file) = folder.files.get_mut(&id) else { return };
+        let mut directory = self.directory();
+        let Some(&id) = directory.names.get(&flip.name) else { return };
+        let Some(file) = directory.files.get_mut(&id) else { return };
         let at = flip.offset as usize;
         for image in [&mut file.current, &mut file.durable] {
             if let Some(byte) = image.get_mut(at) {
@@ -203,33 +203,33 @@ impl SimDisk {
     }
 
     pub fn names(&self) -> Vec<String> {
-        self.folder().names.keys().cloned().collect()
+        self.directory().names.keys().cloned().collect()
     }
 
     pub fn content(&self, name: &str) -> Option<Vec<u8>> {
-        let folder = self.folder();
-        folder.names.get(name).and_then(|id| folder.files.get(id)).map(|f| f.current.clone())
+        let directory = self.directory();
+        directory.names.get(name).and_then(|id| directory.files.get(id)).map(|f| f.current.clone())
     }
 
     /// Replaces a file without the member's knowledge, on the platter too.
     pub fn plant(&self, name: &str, content: Vec<u8>) {
-        let mut folder = self.folder();
-        let id = match folder.names.get(name) {
+        let mut directory = self.directory();
+        let id = match directory.names.get(name) {
             Some(&id) => id,
-            None => folder.link(name),
+            None => directory.link(name),
         };
-        folder.durable_names.insert(name.to_owned(), id);
-        folder.files.insert(id, File { current: content.clone(), durable: content, pending: Vec::new() });
+        directory.durable_names.insert(name.to_owned(), id);
+        directory.files.insert(id, File { current: content.clone(), durable: content, pending: Vec::new() });
     }
 
-    fn folder(&self) -> MutexGuard<'_, Folder> {
-        // A panic of a member while it held the lock is reported separately; the folder is still
+    fn directory(&self) -> MutexGuard<'_, Directory> {
+        // A panic of a member while it held the lock is reported separately; the directory is still
         // consistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Folder {
+impl Directory {
     /// Counts one call. Fails if the machine is dead.
     ///
     /// `Ok(true)`: the machine dies in this call, which therefore fails. A write has taken effect
@@ -437,125 +437,125 @@ fn power() -> io::Error {
 
 impl SimDisk {
     /// A call that only reads, or that has no effect unless it is completed.
-    fn look<T>(&self, look: impl FnOnce(&mut Folder) -> io::Result<T>) -> io::Result<T> {
-        let mut folder = self.folder();
-        if folder.step()? { Err(power()) } else { look(&mut folder) }
+    fn look<T>(&self, look: impl FnOnce(&mut Directory) -> io::Result<T>) -> io::Result<T> {
+        let mut directory = self.directory();
+        if directory.step()? { Err(power()) } else { look(&mut directory) }
     }
 
     /// A call that changes names.
-    fn change(&self, what: &str, change: impl FnOnce(&mut Folder) -> io::Result<()>) -> io::Result<()> {
-        let folder = &mut *self.folder();
-        let last = folder.step()?;
-        folder.fault(what, folder.faults.names)?;
-        change(folder)?;
+    fn change(&self, what: &str, change: impl FnOnce(&mut Directory) -> io::Result<()>) -> io::Result<()> {
+        let directory = &mut *self.directory();
+        let last = directory.step()?;
+        directory.fault(what, directory.faults.names)?;
+        change(directory)?;
         if last { Err(power()) } else { Ok(()) }
     }
 }
 
 impl Disk for SimDisk {
     fn list(&mut self) -> io::Result<Vec<String>> {
-        self.look(|folder| Ok(folder.names.keys().cloned().collect()))
+        self.look(|directory| Ok(directory.names.keys().cloned().collect()))
     }
 
     fn len(&mut self, name: &str) -> io::Result<u64> {
-        self.look(|folder| Ok(folder.file(name)?.current.len() as u64))
+        self.look(|directory| Ok(directory.file(name)?.current.len() as u64))
     }
 
     fn read(&mut self, name: &str, offset: u64, len: usize) -> io::Result<Vec<u8>> {
-        self.look(|folder| {
-            folder.fault("read", folder.faults.read)?;
-            let data = &folder.file(name)?.current;
+        self.look(|directory| {
+            directory.fault("read", directory.faults.read)?;
+            let data = &directory.file(name)?.current;
             let start = data.len().min(offset as usize);
             Ok(data[start..data.len().min(start.saturating_add(len))].to_vec())
         })
     }
 
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
-        self.change("create", |folder| {
-            if folder.names.contains_key(name) {
+        self.change("create", |directory| {
+            if directory.names.contains_key(name) {
                 return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("file {name} is there already")));
             }
-            folder.need_room(zeros)?;
-            folder.link(name);
-            folder.file(name)?.write(0, &vec![0; zeros as usize]);
+            directory.need_room(zeros)?;
+            directory.link(name);
+            directory.file(name)?.write(0, &vec![0; zeros as usize]);
             Ok(())
         })
     }
 
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
-        let folder = &mut *self.folder();
-        let last = folder.step()?;
+        let directory = &mut *self.directory();
+        let last = directory.step()?;
         let end = offset + data.len() as u64;
-        let grows = end.saturating_sub(folder.file(name)?.current.len() as u64);
-        folder.need_room(grows)?;
-        if let Err(error) = folder.fault("write", folder.faults.write) {
+        let grows = end.saturating_sub(directory.file(name)?.current.len() as u64);
+        directory.need_room(grows)?;
+        if let Err(error) = directory.fault("write", directory.faults.write) {
             // A failed write may have written a part.
-            let part = folder.random.index(data.len() + 1);
-            folder.file(name)?.write(offset, &data[..part]);
+            let part = directory.random.index(data.len() + 1);
+            directory.file(name)?.write(offset, &data[..part]);
             return Err(error);
         }
-        folder.file(name)?.write(offset, data);
+        directory.file(name)?.write(offset, data);
         if name.starts_with("log-") {
-            folder.begun.entry(name.to_owned()).or_insert(offset);
-            folder.last_write = Some((name.to_owned(), offset));
+            directory.begun.entry(name.to_owned()).or_insert(offset);
+            directory.last_write = Some((name.to_owned(), offset));
         }
         if last { Err(power()) } else { Ok(()) }
     }
 
     fn sync(&mut self, name: &str) -> io::Result<()> {
-        self.look(|folder| {
-            if let Err(error) = folder.fault("sync", folder.faults.sync) {
+        self.look(|directory| {
+            if let Err(error) = directory.fault("sync", directory.faults.sync) {
                 // The system drops pages that it could not write. They can be read until they leave
                 // memory, and a later sync succeeds without them.
-                let id = folder.id(name)?;
-                let file = folder.files.get_mut(&id).expect("a name points at a file");
-                file.settle(&mut folder.random, &mut folder.counts);
+                let id = directory.id(name)?;
+                let file = directory.files.get_mut(&id).expect("a name points at a file");
+                file.settle(&mut directory.random, &mut directory.counts);
                 return Err(error);
             }
-            if let Some(start) = folder.begun.remove(name) {
-                folder.synced.insert(name.to_owned(), start);
+            if let Some(start) = directory.begun.remove(name) {
+                directory.synced.insert(name.to_owned(), start);
             }
-            if folder.lie != Some(Lie::Sync) {
-                folder.file(name)?.sync();
+            if directory.lie != Some(Lie::Sync) {
+                directory.file(name)?.sync();
             }
             Ok(())
         })
     }
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
-        self.change("rename", |folder| {
-            let file = folder.id(from)?;
+        self.change("rename", |directory| {
+            let file = directory.id(from)?;
             for name in [from, to] {
-                folder.begun.remove(name);
-                folder.synced.remove(name);
+                directory.begun.remove(name);
+                directory.synced.remove(name);
             }
-            folder.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), file });
+            directory.change_name(NameChange::Rename { from: from.to_owned(), to: to.to_owned(), file });
             Ok(())
         })
     }
 
     fn remove(&mut self, name: &str) -> io::Result<()> {
-        self.change("remove", |folder| {
-            folder.id(name)?;
-            folder.change_name(NameChange::Unlink { name: name.to_owned() });
+        self.change("remove", |directory| {
+            directory.id(name)?;
+            directory.change_name(NameChange::Unlink { name: name.to_owned() });
             Ok(())
         })
     }
 
-    fn sync_folder(&mut self) -> io::Result<()> {
-        self.look(|folder| {
-            folder.fault("sync of the folder", folder.faults.sync)?;
-            if folder.lie != Some(Lie::SyncFolder) {
-                folder.durable_names = folder.names.clone();
-                folder.pending_names.clear();
-                folder.drop_nameless();
+    fn sync_directory(&mut self) -> io::Result<()> {
+        self.look(|directory| {
+            directory.fault("sync of the directory", directory.faults.sync)?;
+            if directory.lie != Some(Lie::SyncDirectory) {
+                directory.durable_names = directory.names.clone();
+                directory.pending_names.clear();
+                directory.drop_nameless();
             }
             Ok(())
         })
     }
 
     fn free_bytes(&mut self) -> io::Result<u64> {
-        self.look(|folder| Ok(folder.capacity.unwrap_or(u64::MAX).saturating_sub(folder.used())))
+        self.look(|directory| Ok(directory.capacity.unwrap_or(u64::MAX).saturating_sub(directory.used())))
     }
 }
 
@@ -575,7 +575,7 @@ mod tests {
             d.create("a", 4096).unwrap();
             d.write("a", 0, &[1; 1024]).unwrap();
             d.sync("a").unwrap();
-            d.sync_folder().unwrap();
+            d.sync_directory().unwrap();
             d.write("a", 1024, &[2; 1024]).unwrap();
             d.power_lost();
             let content = d.content("a").unwrap();
@@ -597,7 +597,7 @@ mod tests {
             let mut d = disk(seed);
             d.create("a", 512).unwrap();
             d.sync("a").unwrap();
-            d.sync_folder().unwrap();
+            d.sync_directory().unwrap();
             d.write("a", 0, &[7; 512]).unwrap();
             d.process_killed();
             assert_eq!(d.content("a").unwrap(), [7; 512]);
@@ -608,12 +608,12 @@ mod tests {
     }
 
     #[test]
-    fn names_without_a_folder_sync_may_go() {
+    fn names_without_a_directory_sync_may_go() {
         let (mut old, mut new) = (0, 0);
         for seed in 0..100 {
             let mut d = disk(seed);
             d.create("a", 1).unwrap();
-            d.sync_folder().unwrap();
+            d.sync_directory().unwrap();
             d.rename("a", "b").unwrap();
             d.power_lost();
             old += u64::from(d.names() == ["a"]);
@@ -642,7 +642,7 @@ mod tests {
             let mut d = disk(seed);
             d.create("a", 512).unwrap();
             d.sync("a").unwrap();
-            d.sync_folder().unwrap();
+            d.sync_directory().unwrap();
             d.write("a", 0, &[9; 512]).unwrap();
             d.set_faults(Faults { sync: 10_000, ..Faults::default() });
             assert!(d.sync("a").is_err());

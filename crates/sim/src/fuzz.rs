@@ -2,8 +2,8 @@
 //! that do not survive another round of encoding and decoding.
 //!
 //! Each run starts from valid bytes and changes a few of them, so that it gets past the first
-//! check. Data folders are mutated as a whole and opened. `liars.rs` does the same with messages
-//! between members.
+//! check. Data directories are mutated as a whole and opened. `liars.rs` does the same with
+//! messages between members.
 
 use crate::disk::SimDisk;
 use crate::lists;
@@ -105,7 +105,8 @@ fn greet_mutated(random: &mut Random) -> Result<(), String> {
     Ok(())
 }
 
-/// Mutates one file of a folder with a log and a snapshot. The folder must open or be refused.
+/// Mutates one file of a directory with a log and a snapshot. The directory must open or be
+/// refused.
 fn open_mutated(seed: u64, random: &mut Random, shown: bool) -> Result<(), String> {
     let disk = SimDisk::new(random.fork());
     let mut member = open(disk.clone(), random).map_err(|e| e.to_string())?;
@@ -114,7 +115,7 @@ fn open_mutated(seed: u64, random: &mut Random, shown: bool) -> Result<(), Strin
         let is_alone =
             |op: &Op| matches!(op, Op::Put(_) | Op::Delete(_) | Op::Txn(_) | Op::SessionCreate(_) | Op::Call(_));
         for txn in batch.txns.into_iter().filter(|txn| txn.then.iter().all(is_alone)) {
-            // A refusal does not matter: this only fills the folder.
+            // A refusal does not matter: this only fills the directory.
             let _ = member.submit(txn);
         }
         let mut out = Effects::default();

@@ -3,7 +3,7 @@
 //! # What is here
 //!
 //! - `world` simulates a cluster of one to five members, the network between them and their
-//!   clients, while everything goes wrong that can. `disk` is the data folder of each member.
+//!   clients, while everything goes wrong that can. `disk` is the data directory of each member.
 //!   `oracle` has the checks.
 //! - `lists` applies random log entries to the state machine and to `model`, a naive second
 //!   implementation.

@@ -1,7 +1,8 @@
 //! The environment of an act: a real member, and lanes that record the steps.
 //!
-//! The member has its log on disk, and listens on a free port of the loopback interface. Its folder
-//! is removed at the end. No story reads `TENURE_ENDPOINTS`, so none can touch another cluster.
+//! The member has its log on disk, and listens on a free port of the loopback interface. Its
+//! directory is removed at the end. No story reads `TENURE_ENDPOINTS`, so none can touch another
+//! cluster.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -30,22 +31,22 @@ struct Inner {
     member: Server,
     _peer_port: TcpSocket,
     client: Client,
-    folder: TempDir,
+    directory: TempDir,
     began: Instant,
     scene: Mutex<Scene>,
     listener: Listener,
 }
 
-/// The folders of all stages, for [`clean_up`].
-static FOLDERS: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
+/// The directories of all stages, for [`clean_up`].
+static DIRECTORIES: Mutex<Vec<PathBuf>> = Mutex::new(Vec::new());
 
-/// Removes the folders of all stages. Call it before the process exits in the middle of a story,
-/// because destructors do not run then.
+/// Removes the directories of all stages. Call it before the process exits in the middle of a
+/// story, because destructors do not run then.
 pub fn clean_up() {
-    for folder in FOLDERS.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
+    for directory in DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).drain(..) {
         // A member that is starting may still add files.
         let is_refilled = |error: std::io::Error| error.kind() == std::io::ErrorKind::DirectoryNotEmpty;
-        let _ = (0..100).all(|_| std::fs::remove_dir_all(&folder).is_err_and(is_refilled));
+        let _ = (0..100).all(|_| std::fs::remove_dir_all(&directory).is_err_and(is_refilled));
     }
 }
 
@@ -60,14 +61,14 @@ pub(crate) fn reserve_address() -> Result<(SocketAddr, TcpSocket)> {
 
 impl Stage {
     pub async fn open(listener: Listener) -> Result<Self> {
-        let folder = tempfile::Builder::new().prefix("tenure-tour-").tempdir()?;
-        FOLDERS.lock().unwrap_or_else(PoisonError::into_inner).push(folder.path().to_owned());
+        let directory = tempfile::Builder::new().prefix("tenure-tour-").tempdir()?;
+        DIRECTORIES.lock().unwrap_or_else(PoisonError::into_inner).push(directory.path().to_owned());
         // The default peer port may belong to the user's own server, and a member that joins with a
         // token of this stage would connect to that.
         let (peer_address, _peer_port) = reserve_address()?;
         let config = Config {
             name: "tour".to_owned(),
-            data_dir: folder.path().join("data"),
+            data_dir: directory.path().join("data"),
             listen: "127.0.0.1:0".to_owned(),
             peer_listen: peer_address.to_string(),
             // Short, so that a lease can last only one second.
@@ -80,7 +81,7 @@ impl Stage {
         let client = client(&member)?;
         let scene = Mutex::default();
         Ok(Self {
-            inner: Arc::new(Inner { member, _peer_port, client, folder, began: Instant::now(), scene, listener }),
+            inner: Arc::new(Inner { member, _peer_port, client, directory, began: Instant::now(), scene, listener }),
         })
     }
 
@@ -100,9 +101,9 @@ impl Stage {
         &self.inner.client
     }
 
-    /// An empty folder for the files of the story.
-    pub fn folder(&self) -> &Path {
-        self.inner.folder.path()
+    /// An empty directory for the files of the story.
+    pub fn directory(&self) -> &Path {
+        self.inner.directory.path()
     }
 
     /// Adds an actor: a client, a program, a resource. The first one is at the top.

@@ -64,15 +64,15 @@ fn the_first_groups_are_the_five_jobs_of_the_readme() {
 }
 
 fn is_in_the_book(run: StoryRun) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/tour");
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/tour");
     for (name, text) in book::chapters(&[run]) {
-        let file = folder.join(&name);
+        let file = directory.join(&name);
         let known = std::fs::read_to_string(&file).unwrap_or_default();
         if without_numbers(&known) == without_numbers(&text) {
             continue;
         }
         assert!(std::env::var_os("UPDATE").is_some(), "docs/tour/{name} is old: run this test with UPDATE=1");
-        std::fs::create_dir_all(&folder).unwrap();
+        std::fs::create_dir_all(&directory).unwrap();
         std::fs::write(file, text).unwrap();
     }
 }

@@ -55,7 +55,7 @@ spec:
       # For a release named `tenure`, these variables would look like settings of the member.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # After SIGTERM, a leader hands over and the member closes its folder, within 10 s. It stays a
+      # After SIGTERM, a leader hands over and the member closes its directory, within 10 s. It stays a
       # member of the cluster: no hook removes it.
       terminationGracePeriodSeconds: 30
       securityContext: {{- include "tenure.user" . | nindent 8 }}

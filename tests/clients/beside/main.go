@@ -43,10 +43,10 @@ func run(options members.Options, limit time.Duration, command []string) (int, e
 		return 2, errors.New("set the command to run")
 	}
 	var err error
-	if options.Folder, err = os.MkdirTemp("", "beside"); err != nil {
+	if options.Directory, err = os.MkdirTemp("", "beside"); err != nil {
 		return 2, err
 	}
-	defer os.RemoveAll(options.Folder)
+	defer os.RemoveAll(options.Directory)
 	cluster, err := members.Start(options)
 	if err != nil {
 		return 2, err

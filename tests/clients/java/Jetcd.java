@@ -38,7 +38,7 @@ import java.util.function.Consumer;
  * All calls of the unmodified Java client jetcd. The variables of etcdctl contain the address of the
  * server and the login.
  *
- * <p>Run it from its source: {@code java -cp 'FOLDER/*' Jetcd.java [TEST...]}. It has no test runner,
+ * <p>Run it from its source: {@code java -cp 'DIRECTORY/*' Jetcd.java [TEST...]}. It has no test runner,
  * because one would take longer to start than the tests take.
  */
 public class Jetcd {

@@ -50,7 +50,7 @@ const (
 type suite struct {
 	cluster *members.Cluster
 	servers []*server
-	folder  string
+	directory  string
 	flags   []string
 }
 
@@ -66,7 +66,7 @@ func main() {
 	options := members.Options{Kills: true}
 	flag.BoolVar(&options.TLS, "tls", false, "use TLS with client certificates")
 	flag.BoolVar(&options.Users, "users", false, "turn access control on; needs -tls")
-	keep := flag.Bool("keep", false, "keep the folder with logs")
+	keep := flag.Bool("keep", false, "keep the directory with logs")
 	flag.Parse()
 	passed, err := run(options, *keep)
 	failed := 0
@@ -81,17 +81,17 @@ func main() {
 
 func run(options members.Options, keep bool) (passed int, err error) {
 	s := &suite{}
-	if s.folder, err = os.MkdirTemp("", "kubernetes"); err != nil {
+	if s.directory, err = os.MkdirTemp("", "kubernetes"); err != nil {
 		return 0, err
 	}
 	defer func() {
 		if err != nil || keep {
-			fmt.Println("logs:", s.folder)
+			fmt.Println("logs:", s.directory)
 		} else {
-			os.RemoveAll(s.folder)
+			os.RemoveAll(s.directory)
 		}
 	}()
-	options.Command, options.Count, options.Folder = os.Getenv("SUBJECT_CMD"), 3, s.folder
+	options.Command, options.Count, options.Directory = os.Getenv("SUBJECT_CMD"), 3, s.directory
 	s.cluster, err = members.Start(options)
 	if err != nil {
 		return 0, err
@@ -136,7 +136,7 @@ func (s *suite) settings(options members.Options) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	at := func(name string) string { return filepath.Join(s.folder, name) }
+	at := func(name string) string { return filepath.Join(s.directory, name) }
 	private := pem.EncodeToMemory(&pem.Block{Type: "RSA PRIVATE KEY", Bytes: x509.MarshalPKCS1PrivateKey(key)})
 	if err := errors.Join(os.WriteFile(at("accounts.key"), private, 0o600), os.WriteFile(at("tokens"), []byte(token+",admin,admin,system:masters\n"), 0o600)); err != nil {
 		return nil, err
@@ -168,7 +168,7 @@ func (s *suite) add() error {
 		return errors.New("set KUBE_APISERVER to the path of the program")
 	}
 	port := launch.Reserve()
-	name := filepath.Join(s.folder, "api"+strconv.Itoa(len(s.servers)))
+	name := filepath.Join(s.directory, "api"+strconv.Itoa(len(s.servers)))
 	log, err := os.Create(name + ".log")
 	if err != nil {
 		return err

@@ -19,18 +19,18 @@ import (
 // files contains the certificates of one run as PEM files. Keys are PKCS#8, the only format that
 // every client accepts.
 type files struct {
-	folder, authority, serverCert, serverKey, clientCert, clientKey string
+	directory, authority, serverCert, serverKey, clientCert, clientKey string
 
 	by  *x509.Certificate
 	key *ecdsa.PrivateKey
 }
 
-func makeFiles(folder string) (*files, error) {
-	if err := os.MkdirAll(folder, 0o700); err != nil {
+func makeFiles(directory string) (*files, error) {
+	if err := os.MkdirAll(directory, 0o700); err != nil {
 		return nil, err
 	}
-	at := func(name string) string { return filepath.Join(folder, name) }
-	f := &files{folder: folder, authority: at("authority.pem"), serverCert: at("server.pem"), serverKey: at("server.key"),
+	at := func(name string) string { return filepath.Join(directory, name) }
+	f := &files{directory: directory, authority: at("authority.pem"), serverCert: at("server.pem"), serverKey: at("server.key"),
 		clientCert: at("client.pem"), clientKey: at("client.key")}
 	authority := &x509.Certificate{Subject: pkix.Name{CommonName: "authority of one test"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
 	// Without common names, because these would be users. The gateway of the real etcd refuses

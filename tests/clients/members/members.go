@@ -34,7 +34,7 @@ type Options struct {
 	// Command starts a member, as described in package launch.
 	Command string
 	Count   int
-	Folder  string
+	Directory  string
 	// TLS: members have a certificate, and accept only clients with a certificate from the same
 	// authority. Users: access control is on.
 	TLS, Users bool
@@ -60,7 +60,7 @@ func Start(o Options) (*Cluster, error) {
 	if o.Command == "" {
 		return nil, errors.New("set SUBJECT_CMD to a command that starts a member")
 	}
-	c := &Cluster{users: o.Users, members: launch.New(o.Command, filepath.Join(o.Folder, "data"), max(o.Count, 1))}
+	c := &Cluster{users: o.Users, members: launch.New(o.Command, filepath.Join(o.Directory, "data"), max(o.Count, 1))}
 	flags := ""
 	if o.Count > 1 && launch.IsEtcd(o.Command) {
 		// etcd refuses changes of its members before they have been connected for this long.
@@ -72,7 +72,7 @@ func Start(o Options) (*Cluster, error) {
 	}
 	if o.TLS {
 		var err error
-		if c.files, err = makeFiles(filepath.Join(o.Folder, "tls")); err != nil {
+		if c.files, err = makeFiles(filepath.Join(o.Directory, "tls")); err != nil {
 			return nil, err
 		}
 		if c.tls, err = c.files.config(); err != nil {
@@ -213,7 +213,7 @@ func (c *Cluster) Files() (authority, cert, key string) {
 
 // Certificate creates a client certificate whose common name is the name of a user.
 func (c *Cluster) Certificate(user string) (cert, key string, err error) {
-	cert, key = filepath.Join(c.files.folder, user+".pem"), filepath.Join(c.files.folder, user+".key")
+	cert, key = filepath.Join(c.files.directory, user+".pem"), filepath.Join(c.files.directory, user+".key")
 	return cert, key, c.files.client(pkix.Name{CommonName: user}, cert, key)
 }
 

@@ -67,7 +67,7 @@ func (caller) ask(request string) error {
 
 // node is one Patroni process with its PostgreSQL server.
 type node struct {
-	name, config, folder string
+	name, config, directory string
 	rest, port           int
 	cmd                  *exec.Cmd
 	log                  *os.File
@@ -77,7 +77,7 @@ func main() {
 	options := members.Options{Kills: true}
 	flag.BoolVar(&options.TLS, "tls", false, "use TLS with client certificates")
 	flag.BoolVar(&options.Users, "users", false, "turn access control on")
-	keep := flag.Bool("keep", false, "keep the folder with logs")
+	keep := flag.Bool("keep", false, "keep the directory with logs")
 	consul := flag.String("consul", "", "use two running agents of Consul's API: HOST:PORT,HOST:PORT")
 	flag.Parse()
 	passed, err := run(options, *consul, *keep)
@@ -92,15 +92,15 @@ func main() {
 }
 
 func run(options members.Options, consul string, keep bool) (passed int, err error) {
-	folder, err := os.MkdirTemp("", "patroni")
+	directory, err := os.MkdirTemp("", "patroni")
 	if err != nil {
 		return 0, err
 	}
 	defer func() {
 		if err != nil || keep {
-			fmt.Println("logs:", folder)
+			fmt.Println("logs:", directory)
 		} else {
-			os.RemoveAll(folder)
+			os.RemoveAll(directory)
 		}
 	}()
 	s := &suite{cluster: caller{}, nodes: map[string]*node{}}
@@ -111,7 +111,7 @@ func run(options members.Options, consul string, keep bool) (passed int, err err
 			stores[i] = map[string]any{"consul": map[string]any{"host": agent, "register_service": true}}
 		}
 	} else {
-		options.Command, options.Count, options.Folder = os.Getenv("SUBJECT_CMD"), 3, folder
+		options.Command, options.Count, options.Directory = os.Getenv("SUBJECT_CMD"), 3, directory
 		cluster, err := members.Start(options)
 		if err != nil {
 			return 0, err
@@ -129,7 +129,7 @@ func run(options members.Options, consul string, keep bool) (passed int, err err
 		}
 	}()
 	for i, name := range []string{"a", "b"} {
-		if s.nodes[name], err = newNode(name, filepath.Join(folder, name), stores[i]); err != nil {
+		if s.nodes[name], err = newNode(name, filepath.Join(directory, name), stores[i]); err != nil {
 			return 0, err
 		}
 		if err = s.nodes[name].start(); err != nil {
@@ -175,14 +175,14 @@ func etcd3(cluster *members.Cluster, options members.Options) (map[string]any, e
 	return store, nil
 }
 
-func newNode(name, folder string, store map[string]any) (*node, error) {
-	n := &node{name: name, folder: folder, config: filepath.Join(folder, "patroni.yml")}
-	if err := os.MkdirAll(folder, 0o700); err != nil {
+func newNode(name, directory string, store map[string]any) (*node, error) {
+	n := &node{name: name, directory: directory, config: filepath.Join(directory, "patroni.yml")}
+	if err := os.MkdirAll(directory, 0o700); err != nil {
 		return nil, err
 	}
 	n.rest, n.port = launch.Reserve(), launch.Reserve()
 	var err error
-	if n.log, err = os.Create(filepath.Join(folder, "log")); err != nil {
+	if n.log, err = os.Create(filepath.Join(directory, "log")); err != nil {
 		return nil, err
 	}
 	at := func(port int) string { return "127.0.0.1:" + strconv.Itoa(port) }
@@ -198,11 +198,11 @@ func newNode(name, folder string, store map[string]any) (*node, error) {
 			"initdb": []any{map[string]string{"encoding": "UTF8"}, map[string]string{"locale": "C.UTF-8"}, "no-sync"},
 		},
 		"postgresql": map[string]any{
-			"listen": at(n.port), "connect_address": at(n.port), "data_dir": filepath.Join(folder, "data"), "bin_dir": postgres(),
-			"pgpass":         filepath.Join(folder, "pgpass"),
+			"listen": at(n.port), "connect_address": at(n.port), "data_dir": filepath.Join(directory, "data"), "bin_dir": postgres(),
+			"pgpass":         filepath.Join(directory, "pgpass"),
 			"authentication": map[string]any{"superuser": account("postgres"), "replication": account("replicator"), "rewind": account("rewinder")},
 			"pg_hba":         []string{"local all all trust", "host all all 127.0.0.1/32 trust", "host replication all 127.0.0.1/32 trust"},
-			"parameters":     map[string]string{"unix_socket_directories": folder, "fsync": "off", "shared_buffers": "16MB"},
+			"parameters":     map[string]string{"unix_socket_directories": directory, "fsync": "off", "shared_buffers": "16MB"},
 		},
 	}
 	maps.Copy(settings, store)
@@ -214,7 +214,7 @@ func newNode(name, folder string, store map[string]any) (*node, error) {
 	return n, os.WriteFile(n.config, text, 0o600)
 }
 
-// postgres returns the folder with the programs of the server. On Debian, it is not in PATH.
+// postgres returns the directory with the programs of the server. On Debian, it is not in PATH.
 func postgres() string {
 	if found, _ := filepath.Glob("/usr/lib/postgresql/*/bin"); len(found) > 0 {
 		return found[len(found)-1]
@@ -253,7 +253,7 @@ func (n *node) kill() {
 	_ = n.cmd.Process.Kill()
 	_ = n.cmd.Wait()
 	n.cmd = nil
-	text, err := os.ReadFile(filepath.Join(n.folder, "data", "postmaster.pid"))
+	text, err := os.ReadFile(filepath.Join(n.directory, "data", "postmaster.pid"))
 	if err != nil {
 		return
 	}

@@ -25,7 +25,7 @@ import (
 )
 
 // step is one call of etcdctl. In its arguments, {lease} and {member} are the lease and the member
-// that were last added on that side, {addr} is its address, and {scratch} a folder.
+// that were last added on that side, {addr} is its address, and {scratch} a directory.
 type step struct {
 	args string
 	// utl calls etcdutl, which works on files.
@@ -84,7 +84,7 @@ var scripts = []script{
 	}},
 	{"snapshots", []step{
 		{args: "put s 1"}, {args: "put s 2"}, {args: "del s"}, {args: "put t 3"},
-		{args: "snapshot save {scratch}/db"}, {args: "snapshot save {scratch}/no/folder/db"},
+		{args: "snapshot save {scratch}/db"}, {args: "snapshot save {scratch}/no/directory/db"},
 		{args: "snapshot status {scratch}/db -w json", utl: true, loose: true},
 		{args: "snapshot restore {scratch}/db --data-dir {scratch}/restored", utl: true}, {args: "snapshot restore {scratch}/db --data-dir {scratch}/restored", utl: true},
 		{args: "defrag --data-dir {scratch}/restored", utl: true}, {args: "migrate --data-dir {scratch}/restored --target-version 3.6", utl: true},

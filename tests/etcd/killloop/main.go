@@ -1,5 +1,5 @@
 // Command killloop kills a server with SIGKILL at random moments, while the real Go client causes
-// load. It restarts the server on the same folder, and checks its state:
+// load. It restarts the server on the same directory, and checks its state:
 //
 //   - K1: every acknowledged write exists, or a later write to the same key.
 //   - K2: a value that was acknowledged or read never returns to an older one.
@@ -64,8 +64,8 @@ func main() {
 	flag.Uint64Var(&o.seed, "seed", uint64(time.Now().UnixNano()), "seed of the moments at which the server is killed")
 	flag.DurationVar(&o.load, "load", time.Second, "longest load before a kill")
 	flag.DurationVar(&o.budget, "budget", 0, "skip the rounds that would start after this time; 0: no limit")
-	flag.StringVar(&o.dir, "dir", "", "parent of the data folder; kept after a failure")
-	flag.BoolVar(&o.check, "selfcheck", false, "prove that the loop can fail: bring back an older copy of the folder in round 3, which must be noticed")
+	flag.StringVar(&o.dir, "dir", "", "parent of the data directory; kept after a failure")
+	flag.BoolVar(&o.check, "selfcheck", false, "prove that the loop can fail: bring back an older copy of the directory in round 3, which must be noticed")
 	flag.Parse()
 	code, err := run(&o)
 	if err != nil {
@@ -114,7 +114,7 @@ func run(o *options) (int, error) {
 			}
 			fmt.Println("  " + problem)
 		}
-		fmt.Printf("  data folder: %s\n", l.dir)
+		fmt.Printf("  data directory: %s\n", l.dir)
 		break // problems after a lost write only repeat it
 	}
 	l.server.Kill()
@@ -225,7 +225,7 @@ func (l *loop) round(round int) []string {
 	return nil
 }
 
-// sabotage copies the folder after round 2 and restores the copy after round 3, like a disk that
+// sabotage copies the directory after round 2 and restores the copy after round 3, like a disk that
 // lost its newest writes.
 func (l *loop) sabotage(round int) error {
 	backup := l.dir + ".older"

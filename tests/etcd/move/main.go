@@ -444,7 +444,7 @@ func unhashed(dir string) error {
 			return fmt.Errorf("%s: %v instead of exit code 65", name, err)
 		}
 		if _, err := os.Stat(copied); err == nil {
-			return fmt.Errorf("%s: a folder was made", name)
+			return fmt.Errorf("%s: a directory was made", name)
 		}
 		_, err = command(tenure, append(args, "--skip-hash-check")...)
 		if name == "nohash" && err != nil || name == "short" && err == nil {
@@ -504,7 +504,7 @@ func connect(lone launch.Cluster) (*server, error) {
 	return &server{lone[0], client}, nil
 }
 
-// restore creates a folder with etcdutl and starts the real etcd in it.
+// restore creates a directory with etcdutl and starts the real etcd in it.
 func restore(dir, db string) (*server, error) {
 	lone := launch.New(etcd, filepath.Join(dir, "restored"), 1)
 	url := fmt.Sprintf("http://127.0.0.1:%d", lone[0].Peer)

@@ -2,7 +2,7 @@
 
     hbase/hbase.py [MEMBERS]
 
-TENURE is the path of the tenure binary, and JARS the folder with the jars of HBase.
+TENURE is the path of the tenure binary, and JARS the directory with the jars of HBase.
 """
 
 import os
@@ -21,8 +21,8 @@ def configure(setup):
         "hbase.cluster.distributed": "true",
         "hbase.zookeeper.quorum": setup.addresses,
         "zookeeper.session.timeout": 10_000,
-        "hbase.rootdir": f"file://{setup.folder}/hbase",
-        "hbase.tmp.dir": f"{setup.folder}/tmp",
+        "hbase.rootdir": f"file://{setup.directory}/hbase",
+        "hbase.tmp.dir": f"{setup.directory}/tmp",
         # The default file system buffers the end of the log, so kill -9 would lose rows.
         "fs.file.impl": "org.apache.hadoop.fs.RawLocalFileSystem",
         "hbase.unsafe.stream.capability.enforce": "false",

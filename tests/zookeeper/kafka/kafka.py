@@ -2,7 +2,7 @@
 
     kafka/kafka.py [MEMBERS]
 
-TENURE is the path of the tenure binary, and JARS the folder with the jars of Kafka.
+TENURE is the path of the tenure binary, and JARS the directory with the jars of Kafka.
 """
 
 from application import Setup, expect_numbers, java, kill, listens, until
@@ -13,7 +13,7 @@ COUNT = 1_000
 
 def configure(setup, name, settings):
     """Writes the settings of a Kafka server, and returns the path of the file."""
-    settings = {"log.dirs": f"{setup.folder}/{name}", "log.cleaner.enable": "false", **settings}
+    settings = {"log.dirs": f"{setup.directory}/{name}", "log.cleaner.enable": "false", **settings}
     return setup.write(f"{name}.properties", "".join(f"{key}={value}\n" for key, value in settings.items()))
 
 

@@ -5,7 +5,7 @@
 The steps are those of Kafka's manual. The first migration is reverted from the last point that allows
 it, and the second is finished. Each phase adds a topic, and no topic or message may be lost.
 
-TENURE is the path of the tenure binary, and JARS the folder with the jars of Kafka.
+TENURE is the path of the tenure binary, and JARS the directory with the jars of Kafka.
 """
 
 import re
@@ -84,8 +84,8 @@ class Kafka:
         for node in "/controller", "/migration":
             self.zookeeper("delete", node)
         self.stop_broker()
-        for folder in "controller", "broker-0/__cluster_metadata-0":
-            shutil.rmtree(f"{self.setup.folder}/{folder}")
+        for directory in "controller", "broker-0/__cluster_metadata-0":
+            shutil.rmtree(f"{self.setup.directory}/{directory}")
         self.restart_broker("in ZooKeeper mode again", zookeeper_mode(self.setup))
 
     def finish(self):

@@ -2,7 +2,7 @@
 
     node/node.py [MEMBERS [FLAGS OF node]]
 
-TENURE is the path of the tenure binary. `npm install` in this folder installs the client.
+TENURE is the path of the tenure binary. `npm install` in this directory installs the client.
 """
 
 import os

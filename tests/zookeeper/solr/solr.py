@@ -2,7 +2,7 @@
 
     solr/solr.py [MEMBERS]
 
-TENURE is the path of the tenure binary, and JARS the folder with the jars of Solr.
+TENURE is the path of the tenure binary, and JARS the directory with the jars of Solr.
 """
 
 import io

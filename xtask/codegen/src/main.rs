@@ -7,7 +7,7 @@
 //!
 //! It generates no clients and servers, because both sides call by the path of a method, and no
 //! well-known types, because our messages use none. No `protoc` is needed: the compiler is a
-//! library. `proto/` must be two folders above this crate.
+//! library. `proto/` must be two directories above this crate.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -53,16 +53,16 @@ fn run() -> Result<String> {
     };
     let root =
         Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").canonicalize().context("the root of the workspace")?;
-    let folder = root.join("crates/wire/src/gen");
+    let directory = root.join("crates/wire/src/gen");
     let fresh = generate(&root.join("proto"))?;
-    let stale = differences(&fresh, &read(&folder)?);
+    let stale = differences(&fresh, &read(&directory)?);
     if check && !stale.is_empty() {
         let names = stale.join(", ");
         bail!("stale files in crates/wire/src/gen: {names}\nhint: run `cargo xtask codegen` and commit the result");
     }
     // Files that are up to date are not written, so that nothing is rebuilt.
     for name in stale {
-        let path = folder.join(&name);
+        let path = directory.join(&name);
         match fresh.get(&name) {
             Some(content) => fs::write(path, content),
             None => fs::remove_file(path),
@@ -185,10 +185,10 @@ fn compile(proto: &Path, sources: &[PathBuf], comments: bool) -> Result<protox::
     Ok(compiler)
 }
 
-/// Every proto file below `folder`, sorted, because their order determines the output.
-fn sources(folder: &Path) -> Result<Vec<PathBuf>> {
+/// Every proto file below `directory`, sorted, because their order determines the output.
+fn sources(directory: &Path) -> Result<Vec<PathBuf>> {
     let mut found = Vec::new();
-    for entry in fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let path = entry?.path();
         if path.is_dir() {
             found.extend(sources(&path)?);
@@ -200,10 +200,10 @@ fn sources(folder: &Path) -> Result<Vec<PathBuf>> {
     Ok(found)
 }
 
-/// The files of a folder without subfolders.
-fn read(folder: &Path) -> Result<Files> {
+/// The files of a directory without subdirectories.
+fn read(directory: &Path) -> Result<Files> {
     let mut files = Files::new();
-    for entry in fs::read_dir(folder).with_context(|| format!("cannot read {}", folder.display()))? {
+    for entry in fs::read_dir(directory).with_context(|| format!("cannot read {}", directory.display()))? {
         let path = entry?.path();
         let content = fs::read(&path).with_context(|| format!("cannot read {}", path.display()))?;
         files.insert(path.file_name().unwrap_or_default().to_string_lossy().into_owned(), content);

@@ -1,5 +1,5 @@
 // Package world simulates what the recipes work with, such as a payment provider or a mail server.
-// Each function takes a while, and writes a line into a file of the current folder.
+// Each function takes a while, and writes a line into a file of the current directory.
 package world
 
 import (

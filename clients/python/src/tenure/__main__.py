@@ -15,9 +15,9 @@ def find_binary() -> Optional[str]:
     """Returns the program of the package `tenure-server`, or else the one on the `PATH`."""
     file = "tenure.exe" if os.name == "nt" else "tenure"
     # `pip install --target lib` puts the command into `lib/bin`.
-    folders = [str(Path(__file__).parents[1] / "bin"), sysconfig.get_path("scripts")]
-    folders += [sysconfig.get_path("scripts", f"{os.name}_user"), os.environ.get("PATH", "")]
-    return shutil.which(file, path=os.pathsep.join(folders))
+    directories = [str(Path(__file__).parents[1] / "bin"), sysconfig.get_path("scripts")]
+    directories += [sysconfig.get_path("scripts", f"{os.name}_user"), os.environ.get("PATH", "")]
+    return shutil.which(file, path=os.pathsep.join(directories))
 
 
 def main() -> int:

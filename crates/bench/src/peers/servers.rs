@@ -1,7 +1,7 @@
-//! The other servers, from their Debian packages. Each runs in a temporary folder with the
+//! The other servers, from their Debian packages. Each runs in a temporary directory with the
 //! strictest durability that it offers.
 
-use crate::member::{Folder, free_port};
+use crate::member::{Directory, free_port};
 use anyhow::{Context as _, Result, bail, ensure};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
@@ -48,22 +48,23 @@ impl Engine {
     }
 }
 
-/// Searches PATH, the system's folders, and Debian's folders for the programs of PostgreSQL.
+/// Searches PATH, the system's directories, and Debian's directories for the programs of
+/// PostgreSQL.
 pub(crate) fn find(name: &str) -> Option<PathBuf> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let postgres = versions.map(|version| version.path().join("bin"));
     let system = ["/usr/sbin", "/usr/local/sbin"].map(PathBuf::from);
-    let mut folders = postgres.chain(std::env::split_paths(&path)).chain(system);
-    folders.find_map(|folder| Some(folder.join(name)).filter(|file| file.is_file()))
+    let mut directories = postgres.chain(std::env::split_paths(&path)).chain(system);
+    directories.find_map(|directory| Some(directory.join(name)).filter(|file| file.is_file()))
 }
 
-/// A running peer. Dropping it kills the process and removes its folder.
+/// A running peer. Dropping it kills the process and removes its directory.
 pub(crate) struct Server {
     name: &'static str,
     pub(crate) port: u16,
     child: Child,
-    _folder: Folder,
+    _directory: Directory,
 }
 
 impl Drop for Server {
@@ -81,13 +82,13 @@ impl Drop for Server {
 impl Server {
     pub(crate) async fn start(engine: Engine) -> Result<Self> {
         let program = engine.program()?;
-        let folder = Folder::new(engine.name().split(' ').next().unwrap_or_default())?;
+        let directory = Directory::new(engine.name().split(' ').next().unwrap_or_default())?;
         let port = free_port()?;
-        let data = folder.path().join("data");
+        let data = directory.path().join("data");
         std::fs::create_dir(&data)?;
         let mut command = Command::new(&program);
         match engine {
-            Engine::Postgres => postgres(&mut command, &program, &folder, &data, port)?,
+            Engine::Postgres => postgres(&mut command, &program, &directory, &data, port)?,
             Engine::Redis => {
                 command.args(["--bind", "127.0.0.1", "--port", &port.to_string(), "--save", "", "--appendonly", "yes"]);
                 command.args(["--appendfsync", "always", "--loglevel", "warning"]).arg("--dir").arg(&data);
@@ -99,15 +100,20 @@ impl Server {
                 command.args(["-a", "127.0.0.1", "-p", &port.to_string(), "-js"]).arg("-sd").arg(&data);
             }
         }
-        Self::launch(engine.name(), command, folder, port).await
+        Self::launch(engine.name(), command, directory, port).await
     }
 
-    /// Starts a program with its data in `folder`, and waits until it listens.
-    pub(crate) async fn launch(name: &'static str, mut command: Command, folder: Folder, port: u16) -> Result<Self> {
-        let log = std::fs::File::create(folder.path().join("log"))?;
+    /// Starts a program with its data in `directory`, and waits until it listens.
+    pub(crate) async fn launch(
+        name: &'static str,
+        mut command: Command,
+        directory: Directory,
+        port: u16,
+    ) -> Result<Self> {
+        let log = std::fs::File::create(directory.path().join("log"))?;
         command.stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         let child = command.spawn().with_context(|| format!("starting {name}"))?;
-        let mut server = Self { name, port, child, _folder: folder };
+        let mut server = Self { name, port, child, _directory: directory };
         server.wait_until_it_listens().await?;
         Ok(server)
     }
@@ -144,12 +150,12 @@ fn parent_of(pid: u32) -> Option<u32> {
 }
 
 /// Creates a new database. PostgreSQL refuses to run as root, so it then runs as another user.
-fn postgres(command: &mut Command, program: &Path, folder: &Folder, data: &Path, port: u16) -> Result<()> {
+fn postgres(command: &mut Command, program: &Path, directory: &Directory, data: &Path, port: u16) -> Result<()> {
     const UNPRIVILEGED: u32 = 65_534;
     let is_root = rustix::process::geteuid().is_root();
     let mut init = Command::new(program.with_file_name("initdb"));
     if is_root {
-        for path in [folder.path(), data] {
+        for path in [directory.path(), data] {
             std::os::unix::fs::chown(path, Some(UNPRIVILEGED), None)?;
         }
         init.uid(UNPRIVILEGED);

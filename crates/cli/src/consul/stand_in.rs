@@ -171,8 +171,8 @@ impl Settings {
     }
 }
 
-fn files_in(folder: &str) -> Result<Vec<PathBuf>, Failure> {
-    let entries = std::fs::read_dir(folder).map_err(|error| Failure::usage(format!("{folder}: {error}")))?;
+fn files_in(directory: &str) -> Result<Vec<PathBuf>, Failure> {
+    let entries = std::fs::read_dir(directory).map_err(|error| Failure::usage(format!("{directory}: {error}")))?;
     let is_read = |file: &PathBuf| file.extension().is_some_and(|end| end == "json" || end == "hcl");
     let mut files: Vec<_> = entries.flatten().map(|entry| entry.path()).filter(is_read).collect();
     files.sort();
@@ -207,13 +207,13 @@ fn start(mut settings: Settings) -> Done {
     }
     // As in Consul, `-dev` keeps nothing.
     let temp_data = is_dev.then(serve::temp_data).transpose()?;
-    let folder = settings.take("data_dir").or(temp_data.as_ref().map(|data| data.path().display().to_string()));
-    let folder = folder.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
+    let directory = settings.take("data_dir").or(temp_data.as_ref().map(|data| data.path().display().to_string()));
+    let directory = directory.ok_or_else(|| Failure::usage("specify `data_dir`, or -dev"))?;
     // Tenure's own port can do much more, so it stays on this machine.
     let own_port = settings.take("ports.grpc").filter(|port| port != "-1");
     let own_port = own_port.unwrap_or(if has_own_ports { "0" } else { "2379" }.to_owned());
     let mut flags =
-        vec![("name", name), ("data-dir", folder), ("consul", http), ("listen", joined("127.0.0.1", &own_port))];
+        vec![("name", name), ("data-dir", directory), ("consul", http), ("listen", joined("127.0.0.1", &own_port))];
     flags.extend(dns.map(|dns| ("dns", dns)));
     flags.extend(settings.take("datacenter").map(|name| ("consul-datacenter", name)));
     flags.extend(settings.take("ports.server").map(|port| ("peer-listen", joined("127.0.0.1", &port))));

@@ -63,7 +63,7 @@ const GROUPS: &[(&str, Does)] = &[
         "force-new-cluster",
         Only(
             "false",
-            "the folder of one member may lack what the others acknowledged. Save what it has with `tenure snapshot save FILE --stale`, and make a new cluster of that with `tenure restore`",
+            "the directory of one member may lack what the others acknowledged. Save what it has with `tenure snapshot save FILE --stale`, and make a new cluster of that with `tenure restore`",
         ),
     ),
     (

@@ -83,7 +83,7 @@ where
             Level::DEBUG | Level::TRACE => "debug",
         };
         let time = jiff::Timestamp::now().strftime("%Y-%m-%dT%H:%M:%S%.6fZ").to_string();
-        // The folder and the file, as in etcd.
+        // The directory and the file, as in etcd.
         let file = metadata.file().unwrap_or_default();
         let start = file.rmatch_indices('/').nth(1).map_or(0, |(at, _)| at + 1);
         let caller = format!("{}:{}", &file[start..], metadata.line().unwrap_or_default());

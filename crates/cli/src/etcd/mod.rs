@@ -8,7 +8,7 @@
 //! `ETCD_` variables apply only here. `TENURE_` variables set what etcd has no flag for, such as
 //! the secret of the cluster.
 //!
-//! etcd's data folder cannot be used: `tenure migrate` copies the keys.
+//! etcd's data directory cannot be used: `tenure migrate` copies the keys.
 
 mod flags;
 mod lines;

@@ -443,7 +443,7 @@ mod tests {
     #[test]
     fn what_cannot_be_had_is_refused_with_the_reason() {
         for (words, expected) in [
-            (&["--force-new-cluster"][..], "is not supported: the folder of one member"),
+            (&["--force-new-cluster"][..], "is not supported: the directory of one member"),
             (&["--discovery-srv=example.com"], "discovery is not supported"),
             (&["--cors=https://a.example"], "web pages of other sites"),
             (&["--listen-client-urls=http://127.0.0.1:1"], "also needs --advertise-client-urls"),
@@ -517,13 +517,13 @@ mod tests {
 
     #[test]
     fn a_settings_file_has_groups_for_tls() {
-        let folder = std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
+        let directory = std::env::temp_dir().join(format!("tenure-etcd-yaml-{}", std::process::id()));
         let text = "# a comment\nname: 'n1'\nheartbeat-interval: 200\nstrict-reconfig-check: false\nlog-outputs: [stderr]\n\
                     watch-progress-notify-interval: 60000000000\npeer-transport-security:\n  cert-file: /p.crt\n  allowed-cn: [a]\n\
                     client-transport-security:\n  auto-tls: true\nfree: 1\n";
-        std::fs::write(&folder, text).unwrap();
-        let given = Given::by_file(&folder).unwrap();
-        std::fs::remove_file(&folder).unwrap();
+        std::fs::write(&directory, text).unwrap();
+        let given = Given::by_file(&directory).unwrap();
+        std::fs::remove_file(&directory).unwrap();
         for (flag, value) in [
             ("name", "n1"),
             ("heartbeat-interval", "200"),

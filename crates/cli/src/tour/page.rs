@@ -4,8 +4,8 @@
 //! runs it, and the answer is a line of JSON for each event, with the picture so far.
 //!
 //! Each story runs in a child process, so it shares no memory, log, metrics or signals with a real
-//! member, and its panic cannot stop one. The child ends and removes its folder when its input is
-//! closed: if the browser leaves, the time is up, or this process dies.
+//! member, and its panic cannot stop one. The child ends and removes its directory when its input
+//! is closed: if the browser leaves, the time is up, or this process dies.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;

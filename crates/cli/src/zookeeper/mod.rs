@@ -57,16 +57,16 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> Done {
     serve::prepare_process(&args)?;
     let mut config = serve::config(args.clone())?;
     config.as_zookeeper = Some(AsZooKeeper { plain_clients: settings.plain_clients });
-    // `identity` is the file that makes a folder a member's. A member that joins gets the nodes
+    // `identity` is the file that makes a directory a member's. A member that joins gets the nodes
     // from the others.
     let is_empty = config.join.is_none() && !config.data_dir.join("identity").exists();
-    if let Some(folder) = settings.folders.iter().find(|folder| is_empty && has_zookeeper_data(folder)) {
-        let why = format!("{} contains ZooKeeper's data, and this member would start without it", folder.display());
+    if let Some(directory) = settings.directories.iter().find(|directory| is_empty && has_zookeeper_data(directory)) {
+        let why = format!("{} contains ZooKeeper's data, and this member would start without it", directory.display());
         return Err(Failure::usage(why).hint(format!(
             "copy the nodes while the ZooKeeper runs:\n  \
              tenure migrate from-zookeeper HOST:PORT --data-dir {} --name {}\n  \
              In an ensemble, do this for one member. Add the others with `tenure member add`, and start each with \
-             --join TOKEN after the file.\n  To start without the nodes, move the folder `version-2` away",
+             --join TOKEN after the file.\n  To start without the nodes, move the directory `version-2` away",
             quoted(&config.data_dir.display().to_string()),
             quoted(&config.name)
         )));
@@ -80,11 +80,11 @@ pub(crate) fn run(ZookeeperArgs { file, flags }: ZookeeperArgs) -> Done {
     })
 }
 
-fn has_zookeeper_data(folder: &Path) -> bool {
+fn has_zookeeper_data(directory: &Path) -> bool {
     let is_data = |name: &str| name.starts_with("snapshot.") || name.starts_with("log.");
-    match std::fs::read_dir(folder.join("version-2")) {
+    match std::fs::read_dir(directory.join("version-2")) {
         Ok(files) => files.flatten().any(|file| is_data(&file.file_name().to_string_lossy())),
-        // The folder may belong to ZooKeeper's user.
+        // The directory may belong to ZooKeeper's user.
         Err(error) => error.kind() == std::io::ErrorKind::PermissionDenied,
     }
 }

@@ -56,7 +56,7 @@ pub(super) struct Settings {
     pub(super) flags: Vec<(&'static str, String)>,
     pub(super) plain_clients: bool,
     /// Where ZooKeeper keeps its snapshots and its log.
-    pub(super) folders: Vec<PathBuf>,
+    pub(super) directories: Vec<PathBuf>,
     /// The keys that have not been used.
     keys: Properties,
     notes: Vec<String>,
@@ -88,13 +88,13 @@ impl Settings {
         settings.keys.retain(|_, value| !value.is_empty());
         settings.check_refused()?;
         let data_dir = PathBuf::from(settings.keys.remove("dataDir").ok_or("dataDir is not set")?);
-        // A folder of its own, because a member owns every file in its folder.
+        // A directory of its own, because a member owns every file in its directory.
         settings.set("data-dir", data_dir.join("tenure").display());
         let client = settings.members(&data_dir)?;
         settings.client_port(client)?;
         settings.limits()?;
         let log_dir = settings.keys.get("dataLogDir").map(PathBuf::from);
-        settings.folders = std::iter::once(data_dir).chain(log_dir).collect();
+        settings.directories = std::iter::once(data_dir).chain(log_dir).collect();
         Ok(settings)
     }
 
@@ -113,7 +113,7 @@ impl Settings {
         }
         if config.peer_tls.is_none() && config.cluster_secret.is_none() && config.cluster.len() > 1 {
             notes.extend((!is_loopback(&config.peer_listen)).then(|| {
-                "members use plain text unless their folders have a secret: `tenure member secret > FILE` makes one \
+                "members use plain text unless their directories have a secret: `tenure member secret > FILE` makes one \
                  for --cluster-secret-file"
                     .to_owned()
             }));
@@ -361,9 +361,9 @@ mod tests {
 
     /// The settings of server 2. Spaces separate the lines.
     fn settings(lines: &str, jvm_flags: &str) -> Result<Settings, String> {
-        let folder = tempfile::tempdir().unwrap();
-        std::fs::write(folder.path().join("myid"), "2\n").unwrap();
-        let text = format!("dataDir={}\n{}", folder.path().display(), lines.replace(' ', "\n"));
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("myid"), "2\n").unwrap();
+        let text = format!("dataDir={}\n{}", directory.path().display(), lines.replace(' ', "\n"));
         Settings::of(properties::parse(&text).unwrap(), jvm_flags)
     }
 

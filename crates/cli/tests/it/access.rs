@@ -310,7 +310,11 @@ fn a_lost_root_password_is_set_anew_on_the_machine_of_a_member() {
         .env("TENURE_ENDPOINTS", "127.0.0.1:1")
         .output();
     assert!(listed.unwrap().status.success());
-    other.refused(&["user", "list", "--data-dir", "nowhere"], 64, "the folder of a member that runs on this machine");
+    other.refused(
+        &["user", "list", "--data-dir", "nowhere"],
+        64,
+        "the directory of a member that runs on this machine",
+    );
 }
 
 #[test]
@@ -582,9 +586,9 @@ fn variables_of_kubernetes_stop_nothing() {
     assert_eq!(output.err.matches("TENURE_SERVICE_HOST").count(), 1, "{}", output.err);
     assert!(output.err.contains("ignored TENURE_COMMAND_TIMEOUT"), "{}", output.err);
 
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
-    let log = Server::start_by(person.command(TENURE).envs(links), folder, data, &[]).log();
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
+    let log = Server::start_by(person.command(TENURE).envs(links), directory, data, &[]).log();
     assert!(log.contains(names) && !log.contains("10.9"), "{log}");
 }
 

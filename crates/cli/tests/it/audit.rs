@@ -16,8 +16,8 @@ fn keys(text: &str) -> Vec<String> {
 
 #[test]
 fn a_signal_makes_the_file_anew_and_ends_nothing() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, old) = (folder.path().join("audit.log"), folder.path().join("old"));
+    let directory = tempfile::tempdir().unwrap();
+    let (log, old) = (directory.path().join("audit.log"), directory.path().join("old"));
     let mut server = Server::start(&["--audit-log", log.to_str().unwrap()]);
     ok(&server.address, &["put", "a", "hidden"]);
     wait_for("the first line", || fs::read_to_string(&log).is_ok_and(|text| keys(&text) == ["a"]));
@@ -44,14 +44,14 @@ fn standard_error_has_whole_lines() {
 
 #[test]
 fn wrong_flags_say_what_to_do() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (flags, expected) in [
         (&["--audit-required"][..], "need --audit-log FILE"),
-        (&["--audit-log", "/nowhere/audit.log"], "create its folder first"),
+        (&["--audit-log", "/nowhere/audit.log"], "create its directory first"),
         (&["--auth-token", "jwt,sign-method=RS256"], "pub-key=FILE"),
         (&["--auth-token", "jwt,sign-method=RS256,pub-key=/nowhere"], "/nowhere: No such file"),
     ] {
-        let (code, text) = refused(&folder.path().join("data"), flags);
+        let (code, text) = refused(&directory.path().join("data"), flags);
         assert!(code == 64 && text.contains(expected), "{flags:?}: {code} {text}");
     }
 }

@@ -21,21 +21,21 @@ fn number(value: &Value, name: &str) -> u64 {
     value[name].as_str().unwrap().parse().unwrap()
 }
 
-fn restore(file: &Path, folder: &Path, more: &[&str]) -> Said {
-    let (file, folder) = (file.to_str().unwrap(), folder.to_str().unwrap());
-    let mut args = vec!["restore", file, "--data-dir", folder, "--name", "r"];
+fn restore(file: &Path, directory: &Path, more: &[&str]) -> Said {
+    let (file, directory) = (file.to_str().unwrap(), directory.to_str().unwrap());
+    let mut args = vec!["restore", file, "--data-dir", directory, "--name", "r"];
     args.extend(more);
     tenure("127.0.0.1:1", &args)
 }
 
-/// Restores a backup, and starts a server on the new folder.
+/// Restores a backup, and starts a server on the new directory.
 fn restored(file: &Path, more: &[&str]) -> Server {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     let output = restore(file, &data, more);
     assert_eq!(output.code, 0, "{}", output.err);
     assert!(output.out.contains("tenure serve --name r --data-dir "), "{}", output.out);
-    Server::start_in(folder, data, &["--name", "r"])
+    Server::start_in(directory, data, &["--name", "r"])
 }
 
 fn status(server: &Server) -> Value {
@@ -59,7 +59,7 @@ fn saved() -> (Server, PathBuf, String, u64) {
     let session = post(&server, "/v1/sessions:create", r#"{"ttl_ms":"600000"}"#);
     let session = session["id"].as_str().unwrap().to_owned();
     let token = acquire(&server, "held", &session);
-    let file = server.folder.path().join("backup");
+    let file = server.directory.path().join("backup");
     save(&server, &file);
     (server, file, session, token)
 }
@@ -123,7 +123,7 @@ fn a_backup_under_way_is_one_revision() {
         }
     });
     wait_for("writes", || tenure(&server.address, &["get", "y"]).code == 0);
-    let file = server.folder.path().join("backup");
+    let file = server.directory.path().join("backup");
     let first = number(&save(&server, &file), "revision");
     let x = || ok(&server.address, &["get", "x"]).trim().parse::<u32>().unwrap();
     let at_first = x();
@@ -146,7 +146,7 @@ fn a_backup_under_way_is_one_revision() {
 #[test]
 fn an_empty_member_is_saved_and_a_file_is_replaced_only_by_a_whole_one() {
     let server = Server::start(&[]);
-    let file = server.folder.path().join("backup");
+    let file = server.directory.path().join("backup");
     let output = save(&server, &file);
     assert_eq!((number(&output, "keys"), number(&output, "revision")), (0, 1));
     let bytes = fs::read(&file).unwrap();
@@ -155,13 +155,14 @@ fn an_empty_member_is_saved_and_a_file_is_replaced_only_by_a_whole_one() {
     assert!(["revision  1 ", "issuer    ", "n0 ("].iter().all(|part| shown.contains(part)), "{shown}");
     let shown = ok("127.0.0.1:1", &["snapshot", "status", file.to_str().unwrap(), "-o", "json"]);
     assert_eq!(serde_json::from_str::<Value>(&shown).unwrap(), output);
-    let made = restore(&file, &server.folder.path().join("clone"), &["--clone", "-o", "json"]);
+    let made = restore(&file, &server.directory.path().join("clone"), &["--clone", "-o", "json"]);
     let made: Value = serde_json::from_str(&made.out).unwrap_or_else(|_| panic!("{made:?}"));
     assert_eq!((number(&made, "backup_revision"), made["name"].as_str()), (1, Some("r")));
     let unreachable = tenure("127.0.0.1:1", &["snapshot", "save", file.to_str().unwrap()]);
     assert_eq!(unreachable.code, 69, "{}", unreachable.err);
     assert_eq!(fs::read(&file).unwrap(), bytes);
-    let left = fs::read_dir(server.folder.path()).unwrap().filter(|e| e.as_ref().unwrap().path().extension().is_some());
+    let left =
+        fs::read_dir(server.directory.path()).unwrap().filter(|e| e.as_ref().unwrap().path().extension().is_some());
     assert_eq!(left.count(), 0);
     assert_eq!(fs::metadata(&file).unwrap().permissions().mode() & 0o777, 0o600);
 }
@@ -171,11 +172,11 @@ fn an_empty_member_is_saved_and_a_file_is_replaced_only_by_a_whole_one() {
 fn a_backup_goes_through_pipes_and_replaces_none() {
     let server = Server::start(&[]);
     ok(&server.address, &["put", "a", "1"]);
-    let folder = server.folder.path();
+    let directory = server.directory.path();
     let run = |script: &str| {
         let mut shell = Command::new("sh");
         shell.args(["-ec", script]).env("TENURE_ENDPOINTS", &server.address).env("T", crate::common::TENURE);
-        let output = crate::common::run(isolated(shell.envs([COMMAND_TIMEOUT]).current_dir(folder)), "");
+        let output = crate::common::run(isolated(shell.envs([COMMAND_TIMEOUT]).current_dir(directory)), "");
         assert!(output.status.success(), "{script}: {output:?}");
         String::from_utf8(output.stdout).unwrap()
     };
@@ -189,7 +190,7 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
     run("\"$T\" snapshot save /dev/stdout > out; \"$T\" snapshot status out; test ! -e ./-");
     // The first revision of a restored state is derived from the file's time, which a pipe does not
     // have.
-    let (piped, data) = (fs::read(folder.join("out")).unwrap(), folder.join("restored"));
+    let (piped, data) = (fs::read(directory.join("out")).unwrap(), directory.join("restored"));
     let restore = |more: &[&str]| {
         let args = ["restore", "-", "--data-dir", data.to_str().unwrap(), "--name", "r", "--replace"];
         let mut command = Command::new(crate::common::TENURE);
@@ -209,8 +210,8 @@ fn a_backup_goes_through_pipes_and_replaces_none() {
 fn what_must_not_be_restored_is_refused_by_name() {
     let (mut server, file, ..) = saved();
     server.stop();
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     let refuse = |file: &Path, more: &[&str], code: i32, why: &str| {
         let output = restore(file, &data, more);
         assert_eq!(output.code, code, "{}", output.err);
@@ -221,7 +222,7 @@ fn what_must_not_be_restored_is_refused_by_name() {
     refuse(&file, &["--replace", "--revision", "3"], 64, "above");
     refuse(&file, &["--replace", "--revision", "9007199254740992"], 64, "below 2^53");
 
-    let damaged = folder.path().join("damaged");
+    let damaged = directory.path().join("damaged");
     let mut bytes = fs::read(&file).unwrap();
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
@@ -232,7 +233,7 @@ fn what_must_not_be_restored_is_refused_by_name() {
     fs::write(&damaged, &bytes[..middle]).unwrap();
     refuse(&damaged, &["--replace"], 65, "damaged at byte ");
 
-    let later = folder.path().join("later");
+    let later = directory.path().join("later");
     fs::copy(&file, &later).unwrap();
     let tomorrow = SystemTime::now() + Duration::from_secs(86_400);
     fs::File::options().write(true).open(&later).unwrap().set_modified(tomorrow).unwrap();
@@ -241,7 +242,7 @@ fn what_must_not_be_restored_is_refused_by_name() {
     // The cluster was restored with a clock in the year 2100. By our clock, its tokens are in the
     // future.
     let ahead = restored(&file, &["--replace", "--revision", "4503599627370496"]);
-    let high = folder.path().join("high");
+    let high = directory.path().join("high");
     save(&ahead, &high);
     refuse(&high, &["--replace"], 10, "gives revision ");
 
@@ -253,7 +254,7 @@ fn what_must_not_be_restored_is_refused_by_name() {
 
 /// The disk of a single member flipped a bit in its log, and no backup exists.
 #[test]
-fn a_snapshot_of_a_damaged_folder_is_a_backup() {
+fn a_snapshot_of_a_damaged_directory_is_a_backup() {
     let (mut server, ..) = saved();
     server.stop();
     let log = server.data.join("log-0000000000000001");
@@ -262,7 +263,7 @@ fn a_snapshot_of_a_damaged_folder_is_a_backup() {
     fs::write(&log, bytes).unwrap();
     let (code, output) = refused(&server.data, &[]);
     assert!(
-        code == 1 && output.contains("Each file snapshot-* in the damaged folder is also a backup"),
+        code == 1 && output.contains("Each file snapshot-* in the damaged directory is also a backup"),
         "{code}: {output}"
     );
     let files = fs::read_dir(&server.data).unwrap().map(|entry| entry.unwrap().path());
@@ -273,12 +274,12 @@ fn a_snapshot_of_a_damaged_folder_is_a_backup() {
 }
 
 #[test]
-fn a_backup_copied_into_a_folder_does_not_start() {
+fn a_backup_copied_into_a_directory_does_not_start() {
     let (mut server, file, ..) = saved();
     server.stop();
-    let folder = tempfile::tempdir().unwrap();
-    fs::copy(&file, folder.path().join("snapshot-0000000000000009")).unwrap();
-    let (code, output) = refused(folder.path(), &[]);
+    let directory = tempfile::tempdir().unwrap();
+    fs::copy(&file, directory.path().join("snapshot-0000000000000009")).unwrap();
+    let (code, output) = refused(directory.path(), &[]);
     assert_eq!(code, 1, "{output}");
     assert!(output.contains("`tenure restore` creates one from it"), "{output}");
 }
@@ -287,11 +288,11 @@ fn a_backup_copied_into_a_folder_does_not_start() {
 fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     let (mut old, file, session, token) = saved();
     old.kill();
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     assert_eq!(restore(&file, &data, &["--replace"]).code, 0);
     let peer = crate::common::free_address();
-    let mut first = Server::start_in(folder, data, &["--name", "r", "--peer-listen", &peer, STABLE_LEADER]);
+    let mut first = Server::start_in(directory, data, &["--name", "r", "--peer-listen", &peer, STABLE_LEADER]);
     let peer = crate::common::free_address();
     let output = ok(&first.address, &["member", "add", "s", "--peer", &peer, "-o", "json"]);
     let join = serde_json::from_str::<Value>(&output).unwrap()["join_token"].as_str().unwrap().to_owned();
@@ -306,7 +307,7 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
     let names = ok(&second.address, &["member", "list"]);
     assert!(!names.contains("n0"), "no member of the old cluster is in the new one: {names}");
 
-    let saved = second.folder.path().join("backup");
+    let saved = second.directory.path().join("backup");
     let whole = save(&second, &saved);
     assert_eq!(whole["members"].as_array().unwrap().len(), 2, "{whole}");
     first.kill();
@@ -319,10 +320,10 @@ fn a_restored_member_grows_and_the_last_one_left_is_saved_without_a_majority() {
 }
 
 #[test]
-fn a_folder_keeps_the_newest_backups_and_all_other_files() {
+fn a_directory_keeps_the_newest_backups_and_all_other_files() {
     let server = Server::start(&[]);
-    let folder = tempfile::tempdir().unwrap();
-    let cluster = number(&save(&server, &folder.path().join("by-hand")), "cluster_id");
+    let directory = tempfile::tempdir().unwrap();
+    let cluster = number(&save(&server, &directory.path().join("by-hand")), "cluster_id");
     let own = format!("tenure-{cluster:016x}");
     let kept = [
         "by-hand".to_owned(),
@@ -334,9 +335,9 @@ fn a_folder_keeps_the_newest_backups_and_all_other_files() {
         format!("etcd-{cluster:016x}-20200101T030000Z"),
     ];
     for old in kept[1..].iter().chain([&format!("{own}-20200101T030000Z")]) {
-        fs::write(folder.path().join(old), "old").unwrap();
+        fs::write(directory.path().join(old), "old").unwrap();
     }
-    let path = folder.path().to_str().unwrap();
+    let path = directory.path().to_str().unwrap();
     let rotate = |count: &str, format: &str| {
         let output =
             ok(&server.address, &["snapshot", "save", path, "--rotate", count, "--format", format, "-o", "json"]);

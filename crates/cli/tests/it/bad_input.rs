@@ -5,8 +5,8 @@
 //!   error.
 //! - Connections that stay silent, stop halfway or do not read are limited in time and memory, and
 //!   delay no one.
-//! - A data folder that cannot be used is refused with the reason, and a damaged one with the file
-//!   and the position. Nothing in it changes.
+//! - A data directory that cannot be used is refused with the reason, and a damaged one with the
+//!   file and the position. Nothing in it changes.
 //! - With a full disk, writes are refused and reads are served. The member recovers by itself.
 //! - Wrong settings end with exit code 64, other failures with 1.
 
@@ -476,11 +476,11 @@ async fn next_events(stream: &mut Watching) -> Vec<(Vec<u8>, i64)> {
     }
 }
 
-// ---- Folders ----
+// ---- Directories ----
 
-/// Every file of a folder with its bytes, without the lock file.
-fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
-    let mut files: Vec<_> = fs::read_dir(folder)
+/// Every file of a directory with its bytes, without the lock file.
+fn contents(directory: &Path) -> Vec<(String, Vec<u8>)> {
+    let mut files: Vec<_> = fs::read_dir(directory)
         .unwrap()
         .map(|entry| entry.unwrap())
         .map(|entry| (entry.file_name().into_string().unwrap(), fs::read(entry.path()).unwrap()))
@@ -489,8 +489,8 @@ fn contents(folder: &Path) -> Vec<(String, Vec<u8>)> {
     files
 }
 
-/// A start on this folder must be refused with an error that has all of these words, and must not
-/// change the folder.
+/// A start on this directory must be refused with an error that has all of these words, and must
+/// not change the directory.
 fn check_refused(data: &Path, flags: &[&str], words: &[&str]) {
     let before = contents(data);
     let (code, text) = refused(data, flags);
@@ -499,11 +499,11 @@ fn check_refused(data: &Path, flags: &[&str], words: &[&str]) {
         assert!(text.contains(word), "`{word}` is missing: {text}");
     }
     assert!(!text.contains("panicked"), "{text}");
-    assert!(contents(data) == before, "the folder has changed: {text}");
+    assert!(contents(data) == before, "the directory has changed: {text}");
 }
 
 #[test]
-fn folders_of_others_are_refused() {
+fn directories_of_others_are_refused() {
     let mut server = Server::start(&[]);
     server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#);
     let (code, text) = refused(&server.data, &[]);
@@ -542,20 +542,20 @@ fn folders_of_others_are_refused() {
 }
 
 #[test]
-fn folders_that_cannot_be_used_are_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("file");
-    fs::write(&file, "not a folder").unwrap();
+fn directories_that_cannot_be_used_are_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("file");
+    fs::write(&file, "not a directory").unwrap();
     let (code, text) = refused(&file, &[]);
     assert!(code == 1 && text.contains("file") && text.contains("cannot be created"), "{code} {text}");
     let (code, text) = refused(&file.join("below"), &[]);
     assert!(code == 1 && text.contains("cannot be created"), "{code} {text}");
-    assert_eq!(fs::read_to_string(&file).unwrap(), "not a folder");
+    assert_eq!(fs::read_to_string(&file).unwrap(), "not a directory");
 
-    let foreign = folder.path().join("foreign");
+    let foreign = directory.path().join("foreign");
     fs::create_dir(&foreign).unwrap();
     fs::write(foreign.join("notes.txt"), "mine").unwrap();
-    check_refused(&foreign, &[], &["notes.txt", "empty folder"]);
+    check_refused(&foreign, &[], &["notes.txt", "empty directory"]);
 }
 
 #[test]
@@ -569,17 +569,17 @@ fn a_read_only_file_system_is_refused() {
 /// If an empty member replaced the etcd of a Kubernetes cluster, the cluster would lose all of its
 /// objects.
 #[test]
-fn the_folder_of_an_etcd_is_refused() {
-    let folder = tempfile::tempdir().unwrap();
-    fs::create_dir_all(folder.path().join("member/snap")).unwrap();
+fn the_directory_of_an_etcd_is_refused() {
+    let directory = tempfile::tempdir().unwrap();
+    fs::create_dir_all(directory.path().join("member/snap")).unwrap();
     let mut as_etcd = Command::new(TENURE);
-    as_etcd.arg("etcd").arg("--data-dir").arg(folder.path());
+    as_etcd.arg("etcd").arg("--data-dir").arg(directory.path());
     as_etcd.args(["--listen-client-urls=http://127.0.0.1:0", "--advertise-client-urls=http://127.0.0.1:1"]);
-    for (code, text) in [refused(folder.path(), &[]), ended(&mut as_etcd)] {
+    for (code, text) in [refused(directory.path(), &[]), ended(&mut as_etcd)] {
         assert!(code == 1 && text.contains("contains the data of an etcd"), "{code} {text}");
         assert!(text.contains("`tenure migrate from-etcd`"), "{text}");
     }
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "nothing was made");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "nothing was made");
 }
 
 fn segments(data: &Path) -> Vec<PathBuf> {
@@ -732,11 +732,11 @@ impl Drop for Tmpfs {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "needs user namespaces"]
 async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mount = Tmpfs::mount("size=160m");
     let filler = mount.path.join("filler");
     fs::write(&filler, vec![1; 48 << 20]).unwrap();
-    let mut server = Server::start_in(folder, mount.path.join("data"), &[]);
+    let mut server = Server::start_in(directory, mount.path.join("data"), &[]);
     let kv = etcd_kv(&server).await;
 
     // Several clients write until they are refused.
@@ -788,9 +788,9 @@ async fn a_disk_that_fills_up_refuses_writes_serves_reads_and_recovers() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn a_member_starts_reads_and_deletes_on_a_full_disk() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mount = Tmpfs::mount("size=128m");
-    let mut server = Server::start_in(folder, mount.path.join("data"), &["--disk-reserve", "8MiB"]);
+    let mut server = Server::start_in(directory, mount.path.join("data"), &["--disk-reserve", "8MiB"]);
     let put = |server: &Server, key: &str, size: usize| {
         let value = "v".repeat(size);
         server.post("/v1/kv:put", format!(r#"{{"key":"{key}","value":"{value}"}}"#)).status
@@ -817,7 +817,7 @@ fn a_member_starts_reads_and_deletes_on_a_full_disk() {
 }
 
 #[test]
-fn a_member_whose_folder_was_removed_stops() {
+fn a_member_whose_directory_was_removed_stops() {
     let mut server = Server::start(&[]);
     assert_eq!(server.post("/v1/kv:put", r#"{"key":"k","value":"v"}"#).status, 200);
     // This fails if the member creates a file at the same moment.
@@ -832,8 +832,8 @@ fn a_member_whose_folder_was_removed_stops() {
 
 #[test]
 fn wrong_settings_are_wrong_use() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     for (flags, words) in [
         (&["--nope"][..], "--nope"),
         (&["--heartbeat", "soon"], "`soon`"),
@@ -858,7 +858,7 @@ fn wrong_settings_are_wrong_use() {
         assert_eq!(code, 64, "{flags:?}: {text}");
         assert!(text.contains(words) && text.starts_with("error: "), "{flags:?}: {text}");
     }
-    let file = folder.path().join("settings.toml");
+    let file = directory.path().join("settings.toml");
     for (settings, words) in [
         ("nope = 1", "`nope`"),
         ("config = \"other.toml\"", "`config`"),
@@ -878,7 +878,7 @@ fn wrong_settings_are_wrong_use() {
 #[test]
 fn a_port_in_use_is_reported() {
     let server = Server::start(&[]);
-    let data = server.folder.path().join("other");
+    let data = server.directory.path().join("other");
     let (code, text) = refused(&data, &["--listen", &server.address]);
     assert_eq!(code, 1, "{text}");
     assert!(text.contains(&server.address) && text.contains("in use") && text.contains("--listen"), "{text}");
@@ -887,14 +887,14 @@ fn a_port_in_use_is_reported() {
 
 #[test]
 fn flags_go_before_environment_before_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("settings.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("settings.toml");
     fs::write(&file, "name = \"of-file\"\nmax-txn-ops = 0\nlisten = \"127.0.0.1:0\"\n").unwrap();
     // One of the values is always wrong, and the error names the value that won.
     let refusal = |flag: Option<&str>, environment: Option<&str>, in_file: &str| {
         fs::write(&file, in_file).unwrap();
         let mut command = Command::new(TENURE);
-        command.args(["serve", "--listen", "127.0.0.1:0", "--data-dir"]).arg(folder.path().join("data"));
+        command.args(["serve", "--listen", "127.0.0.1:0", "--data-dir"]).arg(directory.path().join("data"));
         command.arg("--config").arg(&file).args(flag);
         if let Some(value) = environment {
             command.env("TENURE_HEARTBEAT", value);

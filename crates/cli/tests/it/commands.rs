@@ -145,7 +145,7 @@ fn a_watch_tells_the_past_and_goes_on_over_a_restart() {
     tenure(&server.address, &["put", "w/1", "a"]);
     let service = r#"{"service":"web","instance":"i","address":"10.0.0.1","check":{"ttl_ms":3600000}}"#;
     assert_eq!(server.post("/v1/services:register", service).status, 200);
-    let services = server.folder.path().join("services");
+    let services = server.directory.path().join("services");
     let mut watch_services = isolated(&mut Command::new(TENURE))
         .args(["service", "watch", "web", "--all", "-o", "jsonl"])
         .env("TENURE_ENDPOINTS", &server.address)
@@ -194,8 +194,8 @@ fn status_and_sessions_for_programs() {
 
 #[test]
 fn settings_come_from_flag_then_environment_then_file() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("tenure.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("tenure.toml");
     std::fs::write(&file, "name = \"from-file\"\nmax-txn-ops = 2\n").unwrap();
     let config = file.to_str().unwrap();
     let server = Server::start(&["--config", config]);

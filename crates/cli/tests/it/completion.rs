@@ -9,7 +9,7 @@ use crate::common::{Server, TENURE, assert_fast, isolated, ok, run};
 /// The completions that bash offers for the last word of a line.
 fn offered(endpoint: &str, command_timeout: &str, line: &str) -> Vec<String> {
     // The script calls `tenure` by its name.
-    let folder = Path::new(TENURE).parent().unwrap().display();
+    let directory = Path::new(TENURE).parent().unwrap().display();
     let ask = r#"
         source <(tenure completion bash)
         read -ra COMP_WORDS <<< "$LINE"
@@ -18,7 +18,7 @@ fn offered(endpoint: &str, command_timeout: &str, line: &str) -> Vec<String> {
         _clap_complete_tenure tenure "${COMP_WORDS[COMP_CWORD]}" 2> errors
         printf '%s\n' "${COMPREPLY[@]}"
         cat errors"#;
-    let path = format!("{folder}:{}", std::env::var("PATH").unwrap());
+    let path = format!("{directory}:{}", std::env::var("PATH").unwrap());
     let here = tempfile::tempdir().unwrap();
     let mut bash = Command::new("bash");
     bash.args(["-c", ask]).current_dir(here.path()).env("LINE", line).env("PATH", path);
@@ -74,9 +74,9 @@ fn every_shell_gets_a_script() {
 
 #[test]
 fn each_command_has_a_man_page() {
-    let folder = tempfile::tempdir().unwrap();
-    ok("127.0.0.1:1", &["man-pages", folder.path().to_str().unwrap()]);
-    let page = |name: &str| std::fs::read_to_string(folder.path().join(name)).unwrap();
+    let directory = tempfile::tempdir().unwrap();
+    ok("127.0.0.1:1", &["man-pages", directory.path().to_str().unwrap()]);
+    let page = |name: &str| std::fs::read_to_string(directory.path().join(name)).unwrap();
     assert!(page("tenure.1").contains("tenure\\-lock(1)"));
     assert!(page("tenure-lock.1").contains("Take this many of its permits"));
     assert!(page("tenure-queue-work.1").contains("visibility"));

@@ -132,7 +132,7 @@ fn a_watch_begins_with_the_current_versions_and_continues_after_a_restart() {
 async fn the_client_runs_on_the_last_known_good() {
     let mut server = Server::start(&[]);
     let client = connect(&server);
-    let file = server.folder.path().join("limit.config");
+    let file = server.directory.path().join("limit.config");
     let read = |content: &[u8]| std::str::from_utf8(content).ok()?.parse::<u32>().ok();
     let open = async |key: &str, patience| {
         client.follow_config(key).instance("web-1").cache(&file).patience(patience).open(read).await

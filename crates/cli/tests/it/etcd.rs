@@ -229,10 +229,10 @@ fn a_quota_raises_the_alarm_until_there_is_room() {
 
 #[test]
 fn unsupported_flags_are_refused_at_once() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let refused = |flags: &[&str], variable: (&str, &str)| {
         let mut command = Command::new(TENURE);
-        ended(command.arg("etcd").args(flags).env(variable.0, variable.1).current_dir(folder.path()))
+        ended(command.arg("etcd").args(flags).env(variable.0, variable.1).current_dir(directory.path()))
     };
     for (flags, expected) in [
         (&["--force-new-cluster"][..], "`tenure snapshot save FILE --stale`"),
@@ -244,10 +244,10 @@ fn unsupported_flags_are_refused_at_once() {
     }
     let (code, text) = refused(&["--name=a"], ("ETCD_NAME", "b"));
     assert!(code == 64 && text.contains("--name and ETCD_NAME are both set"), "{text}");
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 0, "nothing was made");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 0, "nothing was made");
 
     // The name `etcd` is enough, and the version has the line that tools search for.
-    let link = folder.path().join("etcd");
+    let link = directory.path().join("etcd");
     std::os::unix::fs::symlink(TENURE, &link).unwrap();
     let version = run(isolated(Command::new(link).arg("--version")), "").stdout;
     assert!(String::from_utf8_lossy(&version).starts_with("etcd Version: 3.7."));

@@ -16,7 +16,7 @@ fn a_file_that_is_replaced_keeps_its_mode_and_owner() {
     let server = Server::start(&[]);
     ok(&server.address, &["config", "put", "app", "new"]);
     let secret = ok(&server.address, &["member", "secret"]);
-    let directory = server.folder.path();
+    let directory = server.directory.path();
     // Each command, the file that it writes, and the mode of that file if it is new.
     for (words, name, new_mode) in [
         ("config run app --file app.conf true", "app.conf", Some(0o600)),

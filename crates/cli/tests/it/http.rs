@@ -190,14 +190,14 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
     let validator = std::env::var_os("OPENAPI_VALIDATOR");
     let validator = validator.expect("OPENAPI_VALIDATOR is not set: run this test with `cargo xtask test`");
     let server = Server::start(&[]);
-    let file = server.folder.path().join("openapi.json");
+    let file = server.directory.path().join("openapi.json");
     fs::write(&file, server.get("/openapi.json").body).unwrap();
     let output = Command::new(&validator).arg(&file).output().unwrap();
     let text = String::from_utf8_lossy(&output.stdout).into_owned() + &String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "{text}");
-    // The same folder has a generator for clients, which must understand the whole document.
+    // The same directory has a generator for clients, which must understand the whole document.
     let generator = Path::new(&validator).with_file_name("openapi-python-client");
-    let target = server.folder.path().join("client");
+    let target = server.directory.path().join("client");
     let mut generate = Command::new(&generator);
     generate.args(["generate", "--fail-on-warning", "--path"]).arg(&file).arg("--output-path").arg(&target);
     let tools = generator.parent().unwrap().to_owned();
@@ -217,8 +217,8 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/http.md");
     let page = fs::read_to_string(&file).unwrap();
     let (examples, rest) = examples(&page);
-    let folder = server.folder.path();
-    fs::write(folder.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
+    let directory = server.directory.path();
+    fs::write(directory.join(".curlrc"), format!("silent\nshow-error\nmax-time = {}\n", LIMIT.as_secs())).unwrap();
     let blocks = examples.iter().enumerate().map(|(n, it)| format!("{{ {}\n}} >{n}.out 2>{n}.err\n", it.commands));
     let script = blocks.collect::<String>().replace("localhost:2379", &server.address);
     // The page reads streams for a second. A busy machine may need longer for their first events.
@@ -230,11 +230,11 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
     }"#;
     let script = format!("{until_synced}\n{}", script.replace("curl -N -m 1 ", "until_synced "));
     let mut shell = Command::new("sh");
-    isolated(&mut shell).args(["-c", &script]).current_dir(folder).env("CURL_HOME", folder).stdin(Stdio::null());
+    isolated(&mut shell).args(["-c", &script]).current_dir(directory).env("CURL_HOME", directory).stdin(Stdio::null());
     assert!(shell.status().unwrap().success(), "the commands failed: are curl and jq installed?");
     let (mut fresh, mut wrong, mut has_header) = (String::new(), Vec::new(), false);
     for (n, example) in examples.iter().enumerate() {
-        let printed = |kind: &str| fs::read_to_string(folder.join(format!("{n}.{kind}"))).unwrap();
+        let printed = |kind: &str| fs::read_to_string(directory.join(format!("{n}.{kind}"))).unwrap();
         let (out, err) = (printed("out"), printed("err"));
         assert!(err.is_empty(), "{}\n{err}", example.commands);
         let answer = formatted(&out, !has_header);

@@ -192,10 +192,10 @@ mod arriving {
     /// Nothing reads the log of this server, so every thread blocks at its next log line.
     #[test]
     fn a_stuck_server_ends_by_a_signal() {
-        let (address, folder) = (free_address(), tempfile::tempdir().unwrap());
+        let (address, directory) = (free_address(), tempfile::tempdir().unwrap());
         let process = isolated(&mut Command::new(TENURE))
             .args(["serve", "--log-level", "trace", "--listen", &address, "--data-dir"])
-            .arg(folder.path())
+            .arg(directory.path())
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(Stdio::piped())

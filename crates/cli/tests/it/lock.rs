@@ -17,7 +17,7 @@ use crate::supervise::{DEFAULT_TIMEOUT, Process, SHORT_TTL, lives, tenure_at};
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use serde_json::Value;
 
-/// A server in its own folder, and the commands of these tests.
+/// A server in its own directory, and the commands of these tests.
 struct Server(crate::common::Server);
 
 impl Server {
@@ -25,7 +25,7 @@ impl Server {
         Self(crate::common::Server::start(&[]))
     }
 
-    /// Kills the server, and starts it again with the same folder and address.
+    /// Kills the server, and starts it again with the same directory and address.
     fn restart(&mut self) {
         self.kill();
         self.0.start_again(&[]);
@@ -44,7 +44,7 @@ impl Server {
     /// `tenure lock` with these flags, running this shell script.
     fn lock(&self, flags: &[&str], script: &str) -> Command {
         let mut command = self.tenure(&["lock"]);
-        command.args(flags).args(["--", "sh", "-c", script]).current_dir(self.0.folder.path());
+        command.args(flags).args(["--", "sh", "-c", script]).current_dir(self.0.directory.path());
         command
     }
 
@@ -66,7 +66,7 @@ impl Server {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        self.0.folder.path().join(name)
+        self.0.directory.path().join(name)
     }
 
     fn read(&self, name: &str) -> String {

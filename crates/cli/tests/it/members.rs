@@ -110,8 +110,8 @@ fn leader(endpoint: &str) -> String {
 
 #[test]
 fn no_second_cluster_is_founded_beside_the_first() {
-    let (folder, peers) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| free_address()));
-    let secret = secret_in(folder.path());
+    let (directory, peers) = (tempfile::tempdir().unwrap(), [(); 3].map(|()| free_address()));
+    let secret = secret_in(directory.path());
     let mut first = Member::begin("n0", &peers[0], &["--cluster-secret-file", &secret]);
     first.server.await_ready();
     ok(first.address(), &["put", "k", "v"]);
@@ -232,7 +232,7 @@ fn three_start_together_and_say_when_they_have_no_majority() {
     members[2].server.kill();
     wait_for("the loss to be noticed", || tenure(&endpoints[0], &["status"]).code == 69);
     let output = tenure(&endpoints[0], &["status"]);
-    assert!(output.err.contains("start n1 and n2 again, with the same flags and folder"), "{}", output.err);
+    assert!(output.err.contains("start n1 and n2 again, with the same flags and directory"), "{}", output.err);
     let output = output.out;
     let verdict =
         "NO MAJORITY: 1 of 3 voters are up (not n1, n2); writes and consistent reads are refused until 2 are up";
@@ -394,14 +394,14 @@ fn useless_addresses_are_not_published() {
         let output = tenure(first.address(), &["member", "add", "n1", "--peer", address]);
         assert!(output.code == 64 && output.err.contains(why), "{address}: {}", output.err);
     }
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (flags, why) in [
         (["--cluster", "n0=0.0.0.0:1,n1=127.0.0.1:2"], "is not an address where others"),
         (["--cluster", "n0=192.0.2.1:1,n1=192.0.2.2:1"], "give --peer-listen 192.0.2.1:1"),
         (["--peer-advertise", "0.0.0.0:1"], "--peer-advertise"),
         (["--advertise", "[::]:1"], "--advertise"),
     ] {
-        let (code, output) = crate::common::refused(&folder.path().join("x"), &flags);
+        let (code, output) = crate::common::refused(&directory.path().join("x"), &flags);
         assert!(code == 64 && output.contains(why), "{flags:?}: {output}");
     }
     // A member that listens everywhere still publishes a real address.
@@ -475,7 +475,7 @@ fn a_full_follower_passes_requests_on() {
     ok(&full, &["lock", "l", "--", "true"]);
     let output = ok(&full, &["status"]);
     assert!(
-        output.contains("ALARM at n0: the disk of the data folder is full") && output.contains("make room"),
+        output.contains("ALARM at n0: the disk of the data directory is full") && output.contains("make room"),
         "{output}"
     );
 }
@@ -510,8 +510,8 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     let (mut members, cluster) = stable_three(&[]);
     let endpoint = members[0].address().to_owned();
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
-    // All members must have registered their folders, because otherwise a wrong folder is not
-    // detected.
+    // All members must have registered their directories, because otherwise a wrong directory is
+    // not detected.
     wait_for("all to have registered", || {
         let list = json(&endpoint, &["member", "list"])["members"].clone();
         list.as_array().unwrap().iter().all(|m| m["started"] == true)
@@ -524,9 +524,10 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     let token = added["join_token"].as_str().unwrap().to_owned();
 
     // The token is only valid for this member, and must be complete.
-    let folder = tempfile::tempdir().unwrap();
-    let refused =
-        |name: &str, token: &str| crate::common::refused(&folder.path().join("x"), &["--name", name, "--join", token]);
+    let directory = tempfile::tempdir().unwrap();
+    let refused = |name: &str, token: &str| {
+        crate::common::refused(&directory.path().join("x"), &["--name", name, "--join", token])
+    };
     let (code, said) = refused("n4", &token);
     assert!(code == 64 && said.contains("n3"), "{code}: {said}");
     let (code, said) = refused("n3", &token[..token.len() - 3]);
@@ -539,7 +540,7 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     new.server.await_ready();
     assert_eq!(ok(new.address(), &["get", "k"]), "v");
 
-    // It restarts without the token, because its folder has its identity.
+    // It restarts without the token, because its directory has its identity.
     new.server.stop();
     new.begin_again(&[]);
     new.server.await_ready();
@@ -550,12 +551,12 @@ fn a_dead_member_is_replaced_by_one_command_and_does_not_come_back() {
     let (code, log) = members[2].server.await_end();
     assert!(code == 1 && log.contains("was removed from the cluster"), "{code}: {log}");
 
-    // A member with an empty folder must not pose as the old one.
+    // A member with an empty directory must not pose as the old one.
     members[1].server.kill();
     std::fs::remove_dir_all(&members[1].server.data).unwrap();
     members[1].begin_again(&["--cluster", &cluster]);
     let (code, log) = members[1].server.await_end();
-    let cure = "the folder was wiped or swapped";
+    let cure = "the directory was wiped or swapped";
     assert!(
         code == 1 && log.contains(cure) && log.contains("tenure member replace n1 NEW-NAME --peer"),
         "{code}: {log}"
@@ -612,8 +613,8 @@ fn a_stale_read_reports_its_age() {
 // How members recognise each other.
 
 /// A file with a new secret, as an operator makes it.
-fn secret_in(folder: &std::path::Path) -> String {
-    let file = folder.join("secret");
+fn secret_in(directory: &std::path::Path) -> String {
+    let file = directory.join("secret");
     std::fs::write(&file, ok("127.0.0.1:1", &["member", "secret"])).unwrap();
     file.to_str().unwrap().to_owned()
 }
@@ -625,15 +626,15 @@ fn speak_tls(endpoint: &str) -> bool {
 
 #[test]
 fn one_secret_makes_three_members_speak_tls() {
-    let folder = tempfile::tempdir().unwrap();
-    let secret = secret_in(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let secret = secret_in(directory.path());
     let (mut members, _) = stable_three(&["--cluster-secret-file", &secret]);
     let endpoint = members[0].address().to_owned();
     wait_for_roles(&endpoint, "n0 voter, n1 voter, n2 voter");
     ok(&endpoint, &["put", "k", "v"]);
     assert!(speak_tls(&endpoint));
     assert!(ok(&endpoint, &["status"]).contains(", members speak TLS\n"));
-    // From now on the folder has the secret.
+    // From now on the directory has the secret.
     members[1].server.stop();
     members[1].begin_again(&[]);
     members[1].server.await_ready();
@@ -642,7 +643,7 @@ fn one_secret_makes_three_members_speak_tls() {
     let kept = members[1].server.data.join("cluster-secret");
     let mode = std::os::unix::fs::PermissionsExt::mode(&std::fs::metadata(&kept).unwrap().permissions());
     assert_eq!(mode & 0o777, 0o600);
-    let backup = folder.path().join("backup");
+    let backup = directory.path().join("backup");
     ok(&endpoint, &["snapshot", "save", backup.to_str().unwrap()]);
     let text = std::fs::read_to_string(&kept).unwrap();
     assert!(!String::from_utf8_lossy(&std::fs::read(&backup).unwrap()).contains(text.trim()));
@@ -663,8 +664,8 @@ fn one_secret_makes_three_members_speak_tls() {
 /// This happens when a pod is replaced: the others only know its old address.
 #[test]
 fn a_member_restarts_at_another_address() {
-    let folder = tempfile::tempdir().unwrap();
-    let secret = secret_in(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let secret = secret_in(directory.path());
     let (mut members, _) = stable_three(&["--cluster-secret-file", &secret]);
     members[0].server.kill();
     members[0].peer = free_address().replace("127.0.0.1", "127.0.0.2");
@@ -680,8 +681,8 @@ fn a_member_restarts_at_another_address() {
 #[test]
 #[ignore = "needs libfaketime"]
 fn members_that_were_off_for_years_find_each_other() {
-    let folder = tempfile::tempdir().unwrap();
-    let secret = secret_in(folder.path());
+    let directory = tempfile::tempdir().unwrap();
+    let secret = secret_in(directory.path());
     let flags = ["--cluster-secret-file", &secret, "--auto-tls"];
     let (mut members, _) = begin_three(QUICK_ELECTION, |_| flags.to_vec());
     let endpoints: Vec<String> = members.iter().map(|member| format!("https://{}", member.address())).collect();
@@ -717,8 +718,8 @@ fn a_join_token_is_good_once() {
 
 #[test]
 fn members_that_cannot_know_each_other_say_why_and_once() {
-    let folders = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let secrets = folders.each_ref().map(|folder| secret_in(folder.path()));
+    let directories = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let secrets = directories.each_ref().map(|directory| secret_in(directory.path()));
     // The first two have one secret, and the third none or another.
     for (third, by_it, to_it) in [
         (Some(&secrets[1]), "it has another secret", "it has another secret"),
@@ -739,8 +740,8 @@ fn members_that_cannot_know_each_other_say_why_and_once() {
             assert!(count <= 8, "{count} lines: {log}");
         }
     }
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("weak");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("weak");
     std::fs::write(&file, "hunter2\n").unwrap();
     for (flags, why) in [
         (["--cluster-secret-file", file.to_str().unwrap()], "`tenure member secret` makes one"),
@@ -748,15 +749,15 @@ fn members_that_cannot_know_each_other_say_why_and_once() {
         (["--cluster", "n0=127.0.0.1:1,n1=127.0.0.1:2"], "--cluster-secret-file FILE"),
     ] {
         let everywhere = ["--peer-listen", &free_address().replace("127.0.0.1", "0.0.0.0")];
-        let (code, output) = crate::common::refused(&folder.path().join("x"), &[flags, everywhere].concat());
+        let (code, output) = crate::common::refused(&directory.path().join("x"), &[flags, everywhere].concat());
         assert!(code == 64 && output.contains(why), "{flags:?}: {output}");
     }
 }
 
 #[test]
 fn certificates_of_an_operator_are_taken_instead_of_a_secret() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = |name: &str| folder.path().join(name).to_str().unwrap().to_owned();
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name: &str| directory.path().join(name).to_str().unwrap().to_owned();
     let key = rcgen::KeyPair::generate().unwrap();
     let mut params = rcgen::CertificateParams::new(Vec::<String>::new()).unwrap();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);

@@ -35,22 +35,22 @@ fn keys(server: &Server, revision: u64) -> (Value, String) {
     (found["kvs"].clone(), found["header"]["revision"].as_str().unwrap().to_owned())
 }
 
-fn migrate(from: &str, folder: &Path, more: &[&str]) -> Said {
-    let mut args = vec!["migrate", "from-etcd", from, "--data-dir", folder.to_str().unwrap(), "--name", "m"];
+fn migrate(from: &str, directory: &Path, more: &[&str]) -> Said {
+    let mut args = vec!["migrate", "from-etcd", from, "--data-dir", directory.to_str().unwrap(), "--name", "m"];
     args.extend(more);
     tenure("127.0.0.1:1", &args)
 }
 
-fn serve(folder: tempfile::TempDir) -> Server {
-    let data = folder.path().join("data");
-    Server::start_in(folder, data, &["--name", "m"])
+fn serve(directory: tempfile::TempDir) -> Server {
+    let data = directory.path().join("data");
+    Server::start_in(directory, data, &["--name", "m"])
 }
 
 #[test]
 fn a_missing_file_is_called_one() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for name in ["nofile", "no/file:1.db"] {
-        let output = migrate(name, &folder.path().join("new"), &[]);
+        let output = migrate(name, &directory.path().join("new"), &[]);
         assert!(output.code == 64 && output.err.contains(&format!("file {name} does not exist")), "{}", output.err);
     }
 }
@@ -66,14 +66,14 @@ fn a_file_and_a_live_server_come_over_with_history_and_leases() {
     etcd(&source, "kv/deleterange", &json!({ "key": text("a") }));
     // The last change is not to a key.
     ok(&source.address, &["counter", "add", "c", "1"]);
-    let file = source.folder.path().join("db");
+    let file = source.directory.path().join("db");
     ok(&source.address, &["snapshot", "save", "--format", "etcd", file.to_str().unwrap()]);
     for from in [file.to_str().unwrap(), &source.address] {
-        let folder = tempfile::tempdir().unwrap();
-        let output = migrate(from, &folder.path().join("data"), &[]);
+        let directory = tempfile::tempdir().unwrap();
+        let output = migrate(from, &directory.path().join("data"), &[]);
         assert_eq!(output.code, 0, "{}", output.err);
         assert!(output.out.contains("1 keys in 11 versions, 1 leases"), "{}", output.out);
-        let copy = serve(folder);
+        let copy = serve(directory);
         for revision in [0, 3, 7, 11, 12] {
             assert_eq!(keys(&source, revision), keys(&copy, revision), "{revision}");
         }
@@ -81,7 +81,7 @@ fn a_file_and_a_live_server_come_over_with_history_and_leases() {
         assert_eq!((&left["grantedTTL"], &left["keys"]), (&json!("600"), &json!([text("leased")])));
         let next = put(&copy, "b", "", "0")["header"]["revision"].as_str().unwrap().parse::<u64>().unwrap();
         assert_eq!(next, keys(&source, 0).1.parse::<u64>().unwrap() + 1);
-        let again = migrate(from, &copy.folder.path().join("data"), &[]);
+        let again = migrate(from, &copy.directory.path().join("data"), &[]);
         assert!(again.code == 64 && again.err.contains("is not empty"), "{}", again.err);
     }
 }
@@ -94,8 +94,8 @@ fn following_ends_no_lease_and_takes_every_change() {
     let renew = || etcd(&source, "lease/keepalive", &json!({ "ID": "5" }));
     grant("5");
     put(&source, "kept", "v", "5");
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     let mut follower = Command::new(TENURE);
     follower.args(["migrate", "from-etcd", &source.address, "--follow", "--name", "m", "--data-dir"]).arg(&data);
     let mut follower = Server::begin_by(follower.envs([COMMAND_TIMEOUT]), tempfile::tempdir().unwrap(), "");
@@ -113,7 +113,7 @@ fn following_ends_no_lease_and_takes_every_change() {
         renew();
         etcd(&source, "lease/timetolive", &json!({ "ID": "6" }))["TTL"] == "-1"
     });
-    assert!(!data.exists(), "the folder exists before the switch");
+    assert!(!data.exists(), "the directory exists before the switch");
     kill_process(Pid::from_raw(follower.id().cast_signed()).unwrap(), Signal::INT).unwrap();
     wait_for("the end of the copy", || {
         renew();
@@ -122,7 +122,7 @@ fn following_ends_no_lease_and_takes_every_change() {
     let (code, output) = follower.await_end();
     assert_eq!(code, 0, "{output}");
     let there = keys(&source, 0);
-    let copy = serve(folder);
+    let copy = serve(directory);
     assert_eq!(keys(&copy, 0), there);
     assert!(there.0.to_string().contains(&text("kept")));
 }
@@ -132,19 +132,19 @@ fn following_ends_no_lease_and_takes_every_change() {
 fn what_is_not_whole_leaves_nothing() {
     let source = Server::start(&[]);
     (0..20).for_each(|i| drop(put(&source, &format!("k{i}"), &"x".repeat(20_000), "0")));
-    let folder = tempfile::tempdir().unwrap();
-    let (whole, short) = (folder.path().join("whole"), folder.path().join("short"));
+    let directory = tempfile::tempdir().unwrap();
+    let (whole, short) = (directory.path().join("whole"), directory.path().join("short"));
     ok(&source.address, &["snapshot", "save", "--format", "etcd", whole.to_str().unwrap()]);
     let bytes = fs::read(&whole).unwrap();
     let cut = cutting(&source.address, bytes.len() as u64 * 9 / 10);
     let output = tenure(&cut, &["snapshot", "save", "--format", "etcd", short.to_str().unwrap()]);
     assert!(output.code != 0, "{}", output.out);
-    let output = migrate(&cut, &folder.path().join("data"), &[]);
+    let output = migrate(&cut, &directory.path().join("data"), &[]);
     assert!(output.code != 0, "{}", output.out);
-    assert_eq!(fs::read_dir(folder.path()).unwrap().count(), 1, "only the complete file exists");
+    assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1, "only the complete file exists");
 
     fs::write(&short, &bytes[..bytes.len() - 32]).unwrap();
-    let data = folder.path().join("data");
+    let data = directory.path().join("data");
     let output = migrate(short.to_str().unwrap(), &data, &[]);
     assert!(output.code == 65 && output.err.contains("--skip-hash-check"), "{}", output.err);
     assert!(!data.exists());

@@ -102,7 +102,8 @@ fn a_nested_command_replaces_all_variables_of_its_kind_and_no_others() {
 
 /// Runs a script under a command, and returns its exit code and standard error.
 fn run_under(server: &Server, words: &str, script: &str) -> (Option<i32>, String) {
-    let mut process = Process::start(at_server(server, server.folder.path(), words).args(["--", "sh", "-c", script]));
+    let mut process =
+        Process::start(at_server(server, server.directory.path(), words).args(["--", "sh", "-c", script]));
     (process.wait(), process.stderr())
 }
 
@@ -114,7 +115,7 @@ fn a_step_under_a_stale_lock_does_not_pass_the_guard() {
         "$TENURE" put a 1; "$TENURE" put a 2
         "$TENURE" once monday sh -c 'echo stale | "$TENURE" guard file report'"#;
     assert_eq!(run_under(&server, "lock report --ttl 1h", script).0, Some(12));
-    assert_eq!(fs::read_to_string(server.folder.path().join("report")).unwrap(), "new\n");
+    assert_eq!(fs::read_to_string(server.directory.path().join("report")).unwrap(), "new\n");
 }
 
 #[test]
@@ -131,7 +132,7 @@ fn a_guard_uses_the_issuer_that_belongs_to_its_token() {
         raise of-lock --token 1 --issuer $TENURE_ISSUER
         raise of-step --token 1 --issuer $TENURE_ONCE_ISSUER
         for file in of-lock of-step; do raise $file; raise $file --token $TENURE_ONCE_TOKEN; done"#;
-    fs::write(server.folder.path().join("step"), step).unwrap();
+    fs::write(server.directory.path().join("step"), step).unwrap();
     // The writes make the second token higher than the first.
     let script = format!(
         r#"export TENURE_ENDPOINTS={}; for n in $(seq $TENURE_TOKEN); do "$TENURE" put a $n; done

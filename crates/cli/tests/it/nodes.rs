@@ -178,7 +178,7 @@ fn an_acl_holds_on_the_other_port_unless_the_caller_manages_the_node() {
     // Every client may create children here, but not read or delete them.
     client.create_all(&["/app/locked", "/lost"], b"hidden", (4, "world", "anyone"), 0);
     client.create_all(&["/app/locked/key", "/lost/key"], b"hidden", SECRET, 0);
-    let password = server.folder.path().join("password");
+    let password = server.directory.path().join("password");
     std::fs::write(&password, "secret").unwrap();
     let password = password.to_str().unwrap();
     let ask = |user: &str, name: &str, request: Value| {

@@ -27,7 +27,7 @@ fn post(server: &Server, verb: &str, body: &Value) -> (u16, Value) {
 #[test]
 fn a_repeat_prints_the_stored_output_and_ends_with_the_stored_exit_code() {
     let server = Server::start(&[]);
-    let file = server.folder.path().join("effects");
+    let file = server.directory.path().join("effects");
     let script = format!("echo ran >> {}; echo receipt; exit 3", file.display());
     let first = once(&server, "nightly", &["--by", "me"], &script);
     assert_eq!((first.code, &*first.out, &*first.err), (3, "receipt\n", ""));

@@ -111,7 +111,7 @@ fn no_message_ends_a_member() {
         let _ = stream.write_all(&frame(REFUSED, &refusal.encode()));
     }
 
-    // An attacker that can read a member's folder has its identity.
+    // An attacker that can read a member's directory has its identity.
     let identity = std::fs::read_to_string(members[1].server.data.join("identity")).unwrap();
     let storage = identity.lines().find_map(|line| line.strip_prefix("storage ")).unwrap();
     let storage = u128::from_str_radix(storage, 16).unwrap().to_be_bytes();

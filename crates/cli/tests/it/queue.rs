@@ -116,7 +116,7 @@ fn received(receiver: &mut Process) -> Value {
 fn a_worker_runs_a_command_for_each_job_and_stops_in_order() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let out = server.folder.path().join("out");
+    let out = server.directory.path().join("out");
     ok(at, &["queue", "configure", "q", "--backoff", "10ms", "--max-attempts", "2"]);
     for payload in ["one", "two", "fail"] {
         ok(at, &["queue", "put", "q", payload]);
@@ -181,7 +181,7 @@ fn a_command_that_cannot_be_started_costs_no_job_an_attempt() {
     for payload in ["1", "2", "3"] {
         ok(at, &["queue", "put", "q", payload]);
     }
-    let text = server.folder.path().join("text");
+    let text = server.directory.path().join("text");
     std::fs::write(&text, "text").unwrap();
     for (program, code) in [("no-such-program", 127), ("/no/such/program", 127), (text.to_str().unwrap(), 126)] {
         let mut ended = worker(at, &["--", program]);
@@ -223,8 +223,8 @@ fn what_no_command_can_be_given_is_refused_when_it_comes() {
 fn a_signal_lets_jobs_finish_and_a_second_one_gives_them_back() {
     let server = Server::start(&[]);
     let at = &server.address;
-    let (began, ended) = (server.folder.path().join("began"), server.folder.path().join("ended"));
-    let go = server.folder.path().join("go");
+    let (began, ended) = (server.directory.path().join("began"), server.directory.path().join("ended"));
+    let go = server.directory.path().join("go");
     let script = format!(
         "echo x >> {}; until [ -e {} ]; do sleep 0.05; done; echo x >> {}",
         began.display(),
@@ -289,7 +289,7 @@ fn a_command_that_succeeded_is_acknowledged_even_late() {
 fn a_killed_worker_takes_its_command_with_it_and_a_killed_server_no_result() {
     let mut server = Server::start(&[]);
     let at = server.address.clone();
-    let (began, go) = (server.folder.path().join("began"), server.folder.path().join("go"));
+    let (began, go) = (server.directory.path().join("began"), server.directory.path().join("go"));
     let script = format!("echo $$ >> {}; until [ -e {} ]; do sleep 0.05; done", began.display(), go.display());
     ok(&at, &["queue", "configure", "q", "--backoff", "0", "--max-attempts", "100"]);
     ok(&at, &["queue", "put", "q", "one"]);

@@ -107,13 +107,13 @@ fn a_member_starts_with_the_settings_file_for_operators() {
 /// The program `make-report` does not exist, so this script fails after its first step.
 #[test]
 fn a_report_that_fails_leaves_the_last_one_unchanged() {
-    let (folder, page) = (tempfile::tempdir().unwrap(), page("docs/guards-objects.md"));
+    let (directory, page) = (tempfile::tempdir().unwrap(), page("docs/guards-objects.md"));
     let (_, script) = blocks(&page).find(|(_, block)| block.contains("make-report")).unwrap();
-    let report = folder.path().join("report.json");
+    let report = directory.path().join("report.json");
     fs::write(&report, "the last one").unwrap();
     let path = format!("{}:{}", Path::new(TENURE).parent().unwrap().display(), std::env::var("PATH").unwrap());
     let mut shell = Command::new("sh");
-    isolated(&mut shell).args(["-c", script]).current_dir(&folder).env("PATH", path).env("TENURE_TOKEN", "34");
+    isolated(&mut shell).args(["-c", script]).current_dir(&directory).env("PATH", path).env("TENURE_TOKEN", "34");
     let errors = String::from_utf8(shell.output().unwrap().stderr).unwrap();
     assert!(errors.contains("make-report"), "{errors}");
     assert_eq!(fs::read_to_string(report).unwrap(), "the last one");
@@ -187,7 +187,7 @@ impl Computer {
             let is_installed = std::env::split_paths(&system_path()).any(|directory| directory.join(program).exists());
             assert!(is_installed, "this test needs the program `{program}`");
         }
-        // The home folder is in memory, so that a busy disk cannot delay the renewal of a lease.
+        // The home directory is in memory, so that a busy disk cannot delay the renewal of a lease.
         let script = r#"set -e; ip link set lo up; mount -t tmpfs none "$1"; cd "$1"
             mkdir -p bin target/release; ln -s "$2" target/release/tenure
             echo 'shift 3; exec target/release/tenure "$@"' > bin/cargo; chmod +x bin/cargo
@@ -324,14 +324,14 @@ fn visible(line: &str) -> String {
     parts.fold(first, |text, part| text + part.split_once(char::is_alphabetic).map_or("", |(_, rest)| rest))
 }
 
-/// A PostgreSQL server with a socket in this folder, and without a port.
+/// A PostgreSQL server with a socket in this directory, and without a port.
 struct Postgres(tempfile::TempDir);
 
 impl Postgres {
     fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        fs::set_permissions(folder.path(), fs::Permissions::from_mode(0o777)).unwrap();
-        let postgres = Self(folder);
+        let directory = tempfile::tempdir().unwrap();
+        fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o777)).unwrap();
+        let postgres = Self(directory);
         let options = format!("-c listen_addresses= -c fsync=off -k {}", postgres.0.path().display());
         let is_ready = postgres.control("initdb", "-A trust -U postgres -E UTF8 --locale=C.UTF-8 --no-sync")
             && postgres.control("start", &options);

@@ -156,11 +156,11 @@ fn bad_input_over_http_changes_nothing() {
 fn a_command_does_not_outlive_a_hold_that_nobody_can_extend() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["reserve", "create", "p", "1"]);
-    let started = server.folder.path().join("started");
+    let started = server.directory.path().join("started");
     // It ignores the warning.
     let script = "trap '' TERM; : > started; exec sleep 600";
     let mut run = tenure_at(&server.address);
-    run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script]).current_dir(server.folder.path());
+    run.args(["reserve", "p", "1", "--ttl", SHORT_TTL, "--", "sh", "-c", script]).current_dir(server.directory.path());
     let mut run = Process::start(&mut run);
     wait_for("the command", || started.exists());
     server.kill();

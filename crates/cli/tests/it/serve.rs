@@ -20,22 +20,22 @@ use crate::supervise::{Process, tenure_at};
 #[test]
 fn the_first_lines_say_what_it_is_and_where() {
     let mut server = Server::start(&[]);
-    let folder = server.data.display().to_string();
+    let directory = server.data.display().to_string();
     let log = server.log();
-    assert!(log.contains(&format!("data folder {folder}, which is new")), "{log}");
+    assert!(log.contains(&format!("data directory {directory}, which is new")), "{log}");
     server.await_log(&format!("with a page at http://{}/", server.address));
     ok(&server.address, &["put", "a", "1"]);
     server.stop();
     server.start_again(&[]);
     let log = server.log();
-    assert!(log.contains(&format!("data folder {folder}, which has 0.2 MiB")), "{log}");
+    assert!(log.contains(&format!("data directory {directory}, which has 0.2 MiB")), "{log}");
     server.await_log(&format!("serving on {} at revision 2, ", server.address));
 }
 
-/// The hint is important: an older copy of the folder or an empty one would lose acknowledged
+/// The hint is important: an older copy of the directory or an empty one would lose acknowledged
 /// writes.
 #[test]
-fn a_folder_that_is_refused_comes_with_its_cure() {
+fn a_directory_that_is_refused_comes_with_its_cure() {
     let mut server = Server::start(&[]);
     ok(&server.address, &["put", "k", "v"]);
     server.stop();
@@ -51,16 +51,16 @@ fn a_folder_that_is_refused_comes_with_its_cure() {
     fs::write(&log, bytes).unwrap();
     let (code, text) = refused(&server.data, &[]);
     assert!(code == 1 && text.contains("tenure member replace") && text.contains("tenure restore"), "{code}: {text}");
-    assert!(!text.contains("chooses another folder"), "{text}");
+    assert!(!text.contains("chooses another directory"), "{text}");
 }
 
 #[test]
-fn a_folder_that_others_could_read_is_closed() {
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data");
+fn a_directory_that_others_could_read_is_closed() {
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data");
     fs::create_dir(&data).unwrap();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o755)).unwrap();
-    let mut server = Server::start_in(folder, data, &[]);
+    let mut server = Server::start_in(directory, data, &[]);
     // A running server may rename a file while it is listed.
     server.kill();
     let rights = |path: &Path| fs::metadata(path).unwrap().permissions().mode() & 0o777;
@@ -68,14 +68,14 @@ fn a_folder_that_others_could_read_is_closed() {
     for entry in fs::read_dir(&server.data).unwrap() {
         assert_eq!(rights(&entry.unwrap().path()), 0o600);
     }
-    assert!(server.log().contains("others could read the data folder"), "{}", server.log());
+    assert!(server.log().contains("others could read the data directory"), "{}", server.log());
 }
 
 #[test]
 fn the_line_of_member_add_runs_as_printed() {
     let peer = free_address();
     let first = Server::start(&["--peer-listen", &peer]);
-    // The default name of the data folder is already taken.
+    // The default name of the data directory is already taken.
     let here = tempfile::tempdir().unwrap();
     fs::create_dir(here.path().join("n1-data")).unwrap();
     let add = |args: &[&str]| {
@@ -124,7 +124,7 @@ fn a_thousand_connections_of_one_moment_are_let_in() {
 /// `systemctl start` waits for this.
 #[test]
 fn the_first_of_three_members_is_ready_without_the_others() {
-    let (folder, socket) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (directory, socket) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let path = socket.path().join("notify");
     let systemd = std::os::unix::net::UnixDatagram::bind(&path).unwrap();
     systemd.set_read_timeout(Some(LIMIT)).unwrap();
@@ -137,8 +137,8 @@ fn the_first_of_three_members_is_ready_without_the_others() {
     let cluster = format!("n0={},n1={},n2={}", peers[0], peers[1], peers[2]);
     let mut first = Command::new(TENURE);
     first.args(["serve", "--listen", &listen, "--peer-listen", &peers[0], "--cluster", &cluster]);
-    first.current_dir(folder.path()).env("NOTIFY_SOCKET", &path);
-    let mut first = Server::begin_by(&mut first, folder, &listen);
+    first.current_dir(directory.path()).env("NOTIFY_SOCKET", &path);
+    let mut first = Server::begin_by(&mut first, directory, &listen);
     assert_eq!(next_state(), "READY=1");
     TcpStream::connect(&listen).unwrap();
     first.stop();

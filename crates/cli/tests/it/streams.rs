@@ -109,7 +109,7 @@ struct Follower {
 
 impl Follower {
     fn start(group: &Group, name: &str, args: &[&str]) -> Self {
-        let file = group.servers[0].folder.path().join(name);
+        let file = group.servers[0].directory.path().join(name);
         let out = fs::File::create(&file).unwrap();
         let process = isolated(&mut Command::new(TENURE))
             .env("TENURE_COMMAND_TIMEOUT", "60s")

@@ -2,7 +2,7 @@
 //! error. `tenure log skip` leaves it out, and nothing else is lost.
 //!
 //! To create such an entry, a build with assertions panics on the bytes in the file `.poison` in
-//! its data folder. Releases do not do that.
+//! its data directory. Releases do not do that.
 
 use std::path::Path;
 

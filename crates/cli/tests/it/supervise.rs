@@ -118,16 +118,16 @@ const FAMILY: &str = "
     exec sleep 600";
 const MEMBERS: [&str; 5] = ["command", "child", "grandchild", "orphan", "outside"];
 
-/// Runs commands in their own folder, with a server.
+/// Runs commands in their own directory, with a server.
 struct Run<'a> {
     server: &'a Server,
-    folder: Folder,
+    directory: Directory,
 }
 
-/// A folder that kills the processes that a test leaves behind.
-struct Folder(tempfile::TempDir);
+/// A directory that kills the processes that a test leaves behind.
+struct Directory(tempfile::TempDir);
 
-impl Folder {
+impl Directory {
     fn path(&self) -> &Path {
         self.0.path()
     }
@@ -137,7 +137,7 @@ impl Folder {
     }
 }
 
-impl Drop for Folder {
+impl Drop for Directory {
     fn drop(&mut self) {
         for pid in MEMBERS.iter().filter_map(|name| Pid::from_raw(self.read(name).parse().ok()?)) {
             // The id of a process that has ended may belong to another test by now.
@@ -151,12 +151,12 @@ impl Drop for Folder {
 
 impl<'a> Run<'a> {
     fn new(server: &'a Server) -> Self {
-        Self { server, folder: Folder(tempfile::tempdir_in(server.folder.path()).unwrap()) }
+        Self { server, directory: Directory(tempfile::tempdir_in(server.directory.path()).unwrap()) }
     }
 
     fn command(&self, words: &[&str], script: &str) -> Command {
         let mut command = tenure_at(&self.server.address);
-        command.args(words).args(["--", "sh", "-c", script]).current_dir(self.folder.path());
+        command.args(words).args(["--", "sh", "-c", script]).current_dir(self.directory.path());
         // A shell at a terminal also gives each command its own group.
         command.process_group(0);
         command
@@ -167,7 +167,7 @@ impl<'a> Run<'a> {
     }
 
     fn read(&self, name: &str) -> String {
-        self.folder.read(name)
+        self.directory.read(name)
     }
 
     fn await_file(&self, name: &str) -> String {
@@ -176,7 +176,7 @@ impl<'a> Run<'a> {
     }
 
     fn write(&self, name: &str) {
-        fs::write(self.folder.path().join(name), "x").unwrap();
+        fs::write(self.directory.path().join(name), "x").unwrap();
     }
 
     fn family(&self) -> Vec<String> {
@@ -288,7 +288,7 @@ fn v3_a_signal_arrives_once() {
 fn type_into(run: &Run, line: &str, typed: &str) -> (Process, std::process::ChildStdin) {
     let mut terminal = Command::new("env");
     isolated(&mut terminal).args(["--default-signal=INT", "script", "-qefc", line, "/dev/null"]);
-    terminal.current_dir(run.folder.path()).env("SHELL", "/bin/bash").env("TERM", "xterm");
+    terminal.current_dir(run.directory.path()).env("SHELL", "/bin/bash").env("TERM", "xterm");
     terminal.env("TENURE_ENDPOINTS", &run.server.address).envs([COMMAND_TIMEOUT]).stdin(Stdio::piped());
     assert!(Command::new("script").arg("--version").output().is_ok(), "this test needs the program `script`");
     let mut terminal = Process::start(&mut terminal);
@@ -359,7 +359,7 @@ fn container(run: &Run) -> Command {
     let tried = Command::new("unshare").args(ALONE).arg("true").output();
     assert!(tried.as_ref().is_ok_and(|tried| tried.status.success()), "this test needs user namespaces: {tried:?}");
     let mut command = Command::new("unshare");
-    isolated(&mut command).args(ALONE).current_dir(run.folder.path());
+    isolated(&mut command).args(ALONE).current_dir(run.directory.path());
     command.env("TENURE_ENDPOINTS", &run.server.address).envs([COMMAND_TIMEOUT]);
     command
 }
@@ -478,7 +478,7 @@ fn a_whole_line_in_place_of_a_program_comes_with_a_hint() {
 #[test]
 fn a_script_without_a_first_line_runs() {
     let server = Server::start(&[]);
-    let script = server.folder.path().join("script");
+    let script = server.directory.path().join("script");
     fs::write(&script, "echo \"$1\"; exit 4\n").unwrap();
     fs::set_permissions(&script, std::os::unix::fs::PermissionsExt::from_mode(0o755)).unwrap();
     let output = tenure(&server.address, &["lock", "l", "--", script.to_str().unwrap(), "a b"]);
@@ -663,15 +663,15 @@ fn a_result_waits_for_the_server() {
         let run = Run::new(&server);
         let supervisor = Process::start(run.command(words, UNTIL_GO).envs([DEFAULT_TIMEOUT]));
         run.await_file("up");
-        (run.folder, supervisor)
+        (run.directory, supervisor)
     });
     server.kill();
-    for (folder, _) in &runs {
-        fs::write(folder.path().join("go"), "x").unwrap();
+    for (directory, _) in &runs {
+        fs::write(directory.path().join("go"), "x").unwrap();
     }
     runs.iter().for_each(|(_, supervisor)| supervisor.await_stderr(REPORT_FAILED));
     server.start_again(&[]);
-    for (_folder, mut supervisor) in runs {
+    for (_directory, mut supervisor) in runs {
         assert_eq!(supervisor.wait(), Some(0));
     }
     assert_eq!(json(&at, &["once", "get", "type=b"])["record"]["state"], "completed");
@@ -685,12 +685,12 @@ fn a_command_that_nobody_repeats_outlives_an_outage() {
     let run = Run::new(&server);
     let mut supervisor = run.start(&["once", "type=d", "--ttl", "1s", "--on-death", "skip"], UNTIL_GO);
     run.await_file("up");
-    let folder = run.folder;
+    let directory = run.directory;
     server.kill();
     // It prints this when its heartbeats have failed for a second, so its lease has ended.
     supervisor.await_stderr("no server takes requests");
     server.start_again(&[]);
-    fs::write(folder.path().join("go"), "x").unwrap();
+    fs::write(directory.path().join("go"), "x").unwrap();
     assert_eq!(supervisor.wait(), Some(0));
     assert_eq!(json(&server.address, &["once", "get", "type=d"])["record"]["state"], "completed");
 }
@@ -705,14 +705,14 @@ fn a_wait_for_a_result_outlives_an_outage() {
     run.await_file("up");
     let mut second = start(&["once", "type=e", "--any-command", "--wait", "1h"], "echo x > twice");
     second.await_stderr("waiting for the result");
-    let folder = run.folder;
+    let directory = run.directory;
     server.kill();
     // The first command shows that the outage lasts longer than the time limit of a request.
-    fs::write(folder.path().join("go"), "x").unwrap();
+    fs::write(directory.path().join("go"), "x").unwrap();
     first.await_stderr(REPORT_FAILED);
     server.start_again(&[]);
     assert_eq!((first.wait(), second.wait()), (Some(0), Some(0)));
-    assert!(second.stderr().contains("already done") && folder.read("twice").is_empty());
+    assert!(second.stderr().contains("already done") && directory.read("twice").is_empty());
 }
 
 /// It is unknown how much of the work was done, so it is not repeated without a decision.

@@ -53,7 +53,7 @@ fn curl_by(program: &str, prefix: &[&str], args: &[&str]) -> (u32, String) {
 
 /// An operator's own certificate authority, with its files.
 struct Authority {
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
     issuer: Issuer<'static, KeyPair>,
     ca: PathBuf,
 }
@@ -66,19 +66,19 @@ struct Pair {
 
 impl Authority {
     fn new(name: &str) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let key = KeyPair::generate().unwrap();
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let ca = folder.path().join("ca.crt");
+        let ca = directory.path().join("ca.crt");
         fs::write(&ca, params.self_signed(&key).unwrap().pem()).unwrap();
-        Self { folder, issuer: Issuer::new(params, key), ca }
+        Self { directory, issuer: Issuer::new(params, key), ca }
     }
 
     fn issue(&self, name: &str, hosts: &[&str], uses: &[ExtendedKeyUsagePurpose], serial: u64) -> Pair {
-        let path = |ending| self.folder.path().join(format!("{name}-{serial}.{ending}"));
+        let path = |ending| self.directory.path().join(format!("{name}-{serial}.{ending}"));
         let key = KeyPair::generate().unwrap();
         fs::write(path("key"), key.serialize_pem()).unwrap();
         fs::set_permissions(path("key"), fs::Permissions::from_mode(0o600)).unwrap();
@@ -142,10 +142,10 @@ fn plain_status(address: &str) -> Option<u16> {
 #[test]
 fn one_flag_is_enough_for_tls() {
     let server = Server::start(&["--auto-tls"]);
-    let (folder, data) = (tempfile::tempdir().unwrap(), text(&server.data));
-    let out = text(folder.path());
+    let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
+    let out = text(directory.path());
     let output = ok(NOWHERE, &["certs", "client", "alice", "--data-dir", &data, "--out", &out]);
-    let file = |name: &str| text(&folder.path().join(name));
+    let file = |name: &str| text(&directory.path().join(name));
     assert!(output.contains(&file("alice.crt")) && output.contains(&file("ca.crt")), "{output}");
     assert!(ok(NOWHERE, &["certs", "ca", "--data-dir", &data]).starts_with("-----BEGIN CERTIFICATE-----"));
     let output = ok(NOWHERE, &["certs", "show", &file("alice.crt")]);
@@ -168,7 +168,7 @@ fn one_flag_is_enough_for_tls() {
     // Child processes connect to the same server in the same way.
     let inner = format!("{TENURE} get k");
     let mut command = Command::new(TENURE);
-    isolated(&mut command).envs([COMMAND_TIMEOUT]).current_dir(folder.path());
+    isolated(&mut command).envs([COMMAND_TIMEOUT]).current_dir(directory.path());
     command.args(["--endpoints", &there, "--cacert", "ca.crt", "lock", "l", "sh", "-c", &format!("cd / && {inner}")]);
     let relative = crate::common::run(&mut command, "");
     assert_eq!(String::from_utf8_lossy(&relative.stdout), "w", "{relative:?}");
@@ -178,7 +178,7 @@ fn one_flag_is_enough_for_tls() {
 #[ignore = "needs curl"]
 fn curl_accepts_automatic_certificates_and_those_of_an_operator() {
     let automatic = Server::start(&["--auto-tls"]);
-    let ca = automatic.folder.path().join("ca.crt");
+    let ca = automatic.directory.path().join("ca.crt");
     fs::write(&ca, ok(NOWHERE, &["certs", "ca", "--data-dir", &text(&automatic.data)])).unwrap();
     let port = automatic.address.rsplit_once(':').unwrap().1;
     for version in ["--http1.1", "--http2"] {
@@ -200,10 +200,10 @@ fn curl_accepts_automatic_certificates_and_those_of_an_operator() {
 fn errors_of_tls_say_what_to_do() {
     let with_tls = Server::start(&["--auto-tls"]);
     let plain = Server::start(&[]);
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let data = text(&with_tls.data);
-    ok(NOWHERE, &["certs", "client", "a", "--data-dir", &data, "--out", &text(folder.path())]);
-    let ca = text(&folder.path().join("ca.crt"));
+    ok(NOWHERE, &["certs", "client", "a", "--data-dir", &data, "--out", &text(directory.path())]);
+    let ca = text(&directory.path().join("ca.crt"));
     let other = Authority::new("another");
     let check = |endpoint: &str, args: &[&str], expected: &str| {
         for command in [&["put", "k", "v"][..], &["member", "list"], &["status"]] {
@@ -243,8 +243,8 @@ fn whoever_has_no_certificate_may_only_ask_for_health() {
     let peer = free_address();
     let other = free_address();
     let cluster = format!("n0={peer},n1={other}");
-    let folder = tempfile::tempdir().unwrap();
-    let secret = folder.path().join("secret");
+    let directory = tempfile::tempdir().unwrap();
+    let secret = directory.path().join("secret");
     fs::write(&secret, ok(NOWHERE, &["member", "secret"])).unwrap();
     let secret = text(&secret);
     let common =
@@ -254,8 +254,8 @@ fn whoever_has_no_certificate_may_only_ask_for_health() {
     server.await_ready();
     second.await_ready();
 
-    let out = text(folder.path());
-    let file = |name: &str| text(&folder.path().join(name));
+    let out = text(directory.path());
+    let file = |name: &str| text(&directory.path().join(name));
     ok(NOWHERE, &["certs", "client", "alice", "--cluster-secret-file", &secret, "--out", &out]);
     ok(NOWHERE, &["certs", "server", "--host", "localhost", "--cluster-secret-file", &secret, "--out", &out]);
     let there = format!("https://{}", server.address);
@@ -292,12 +292,12 @@ fn whoever_has_no_certificate_may_only_ask_for_health() {
 fn certificates_follow_their_files() {
     let authorities = ["the first", "the second"].map(Authority::new);
     let mount = tempfile::tempdir().unwrap();
-    // Kubernetes mounts secrets like this: a link to a folder, which is replaced.
+    // Kubernetes mounts secrets like this: a link to a directory, which is replaced.
     let publish = |version: &str, cert: &Path, key: &Path| {
-        let folder = mount.path().join(version);
-        fs::create_dir(&folder).unwrap();
-        fs::copy(cert, folder.join("tls.crt")).unwrap();
-        fs::copy(key, folder.join("tls.key")).unwrap();
+        let directory = mount.path().join(version);
+        fs::create_dir(&directory).unwrap();
+        fs::copy(cert, directory.join("tls.crt")).unwrap();
+        fs::copy(key, directory.join("tls.key")).unwrap();
         symlink(version, mount.path().join("..new")).unwrap();
         fs::rename(mount.path().join("..new"), mount.path().join("..data")).unwrap();
     };
@@ -341,7 +341,7 @@ fn watch(address: &str, flags: &[&str]) -> Child {
 fn a_revoked_certificate_ends_what_it_has_opened() {
     let authority = Authority::new("ours");
     let (door, alice, bob) = (authority.door(1), authority.client("alice", 2), authority.client("bob", 3));
-    let (ca, crl) = (text(&authority.ca), authority.folder.path().join("list.crl"));
+    let (ca, crl) = (text(&authority.ca), authority.directory.path().join("list.crl"));
     fs::write(&crl, authority.revoke(&[])).unwrap();
     let flags = [door.of_server().to_vec(), vec!["--trusted-ca-file".into(), ca.clone()]].concat();
     let crl_flag = ["--client-crl-file".to_owned(), text(&crl)];
@@ -349,7 +349,7 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
     let trusts = ["--cacert".to_owned(), ca];
     let mut open = watch(&server.address, &words(&[&trusts, &alice.flags()]));
     let mut others = watch(&server.address, &words(&[&trusts, &bob.flags()]));
-    let session = text(&authority.folder.path().join("session"));
+    let session = text(&authority.directory.path().join("session"));
     let there = format!("https://{}", server.address);
     let connect = |more: &[&str]| {
         let flags = ["s_client", "-connect", &server.address, "-cert", &text(&alice.cert), "-key", &text(&alice.key)]
@@ -383,10 +383,10 @@ fn a_revoked_certificate_ends_what_it_has_opened() {
 #[test]
 fn the_clusters_own_certificates_are_revoked_by_a_command() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth"]);
-    let (folder, data) = (tempfile::tempdir().unwrap(), text(&server.data));
-    let file = |name: &str| text(&folder.path().join(name));
+    let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
+    let file = |name: &str| text(&directory.path().join(name));
     for name in ["alice", "bob"] {
-        ok(NOWHERE, &["certs", "client", name, "--data-dir", &data, "--out", &text(folder.path())]);
+        ok(NOWHERE, &["certs", "client", name, "--data-dir", &data, "--out", &text(directory.path())]);
     }
     let there = format!("https://{}", server.address);
     let run = |name: &str, command: &[&str]| {
@@ -422,9 +422,9 @@ fn the_clusters_own_certificates_are_revoked_by_a_command() {
 fn a_restored_cluster_takes_the_certificates_of_the_old_one() {
     let flags = ["--auto-tls", "--client-cert-auth"];
     let mut old = Server::start(&flags);
-    let (folder, data) = (tempfile::tempdir().unwrap(), text(&old.data));
-    ok(NOWHERE, &["certs", "client", "ann", "--data-dir", &data, "--out", &text(folder.path())]);
-    let file = |name: &str| text(&folder.path().join(name));
+    let (directory, data) = (tempfile::tempdir().unwrap(), text(&old.data));
+    ok(NOWHERE, &["certs", "client", "ann", "--data-dir", &data, "--out", &text(directory.path())]);
+    let file = |name: &str| text(&directory.path().join(name));
     let ann = ["--cacert", &file("ca.crt"), "--cert", &file("ann.crt"), "--key", &file("ann.key")];
     let run = |server: &Server, words: &[&str]| ok(&format!("https://{}", server.address), &[&ann[..], words].concat());
     run(&old, &["put", "k", "v"]);
@@ -432,7 +432,7 @@ fn a_restored_cluster_takes_the_certificates_of_the_old_one() {
     old.stop();
     let output = ok(NOWHERE, &["restore", &file("backup"), "--data-dir", &file("new"), "--name", "r0", "--replace"]);
     assert!(output.contains("--cluster-secret-file DIR/cluster-secret"), "{output}");
-    let (data, secret) = (folder.path().join("new"), text(&old.data.join("cluster-secret")));
+    let (data, secret) = (directory.path().join("new"), text(&old.data.join("cluster-secret")));
     let more = ["--name", "r0", "--cluster-secret-file", &secret];
     let new = Server::start_in(tempfile::tempdir().unwrap(), data, &[&flags[..], &more].concat());
     assert_eq!(run(&new, &["get", "k"]), "v");
@@ -442,9 +442,9 @@ fn a_restored_cluster_takes_the_certificates_of_the_old_one() {
 #[test]
 fn a_new_member_asks_for_certificates_too() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth", "--peer-listen", &free_address()]);
-    let (folder, data) = (tempfile::tempdir().unwrap(), text(&server.data));
-    ok(NOWHERE, &["certs", "client", "ann", "--data-dir", &data, "--out", &text(folder.path())]);
-    let file = |name: &str| text(&folder.path().join(name));
+    let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
+    ok(NOWHERE, &["certs", "client", "ann", "--data-dir", &data, "--out", &text(directory.path())]);
+    let file = |name: &str| text(&directory.path().join(name));
     let ann = ["--cacert", &file("ca.crt"), "--cert", &file("ann.crt"), "--key", &file("ann.key")];
     let there = format!("https://{}", server.address);
     let output = ok(&there, &[&ann[..], &["member", "add", "n1", "--peer", &free_address()]].concat());
@@ -455,12 +455,12 @@ fn a_new_member_asks_for_certificates_too() {
 #[test]
 fn who_has_a_certificate_gets_no_token() {
     let server = Server::start(&["--auto-tls", "--client-cert-auth", "--bcrypt-cost=4"]);
-    let (folder, data) = (tempfile::tempdir().unwrap(), text(&server.data));
-    ok(NOWHERE, &["certs", "client", "root", "--data-dir", &data, "--out", &text(folder.path())]);
-    let file = |name: &str| text(&folder.path().join(name));
+    let (directory, data) = (tempfile::tempdir().unwrap(), text(&server.data));
+    ok(NOWHERE, &["certs", "client", "root", "--data-dir", &data, "--out", &text(directory.path())]);
+    let file = |name: &str| text(&directory.path().join(name));
     let root = ["--cacert", &file("ca.crt"), "--cert", &file("root.crt"), "--key", &file("root.key")];
     let there = format!("https://{}", server.address);
-    let password = folder.path().join("password");
+    let password = directory.path().join("password");
     fs::write(&password, "very secret").unwrap();
     ok(&there, &[&root[..], &["user", "add", "root", "--password-file", &text(&password)]].concat());
     ok(&there, &[&root[..], &["access", "enable"]].concat());
@@ -473,7 +473,7 @@ fn an_authority_is_changed_in_steps() {
     let (old, new) = (Authority::new("the old"), Authority::new("the new"));
     let door = old.door(1);
     let (of_old, of_new) = (old.client("a", 2), new.client("a", 3));
-    let trusted = old.folder.path().join("trusted");
+    let trusted = old.directory.path().join("trusted");
     fs::copy(&old.ca, &trusted).unwrap();
     let flags = ["--trusted-ca-file".to_owned(), text(&trusted), "--client-cert-auth".to_owned()];
     let server = Server::start(&words(&[&door.of_server(), &flags]));
@@ -495,8 +495,8 @@ fn an_authority_is_changed_in_steps() {
 #[test]
 #[ignore = "needs curl, openssl"]
 fn keys_in_every_usual_form_are_taken() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = |name: &str| text(&folder.path().join(name));
+    let directory = tempfile::tempdir().unwrap();
+    let file = |name: &str| text(&directory.path().join(name));
     openssl(&["genrsa", "-traditional", "-out", &file("pkcs1"), "2048"]);
     openssl(&["genpkey", "-algorithm", "RSA", "-out", &file("pkcs8")]);
     openssl(&["ecparam", "-name", "prime256v1", "-genkey", "-out", &file("sec1")]);
@@ -516,17 +516,17 @@ fn keys_in_every_usual_form_are_taken() {
     openssl(&["rsa", "-in", &file("pkcs1"), "-aes256", "-traditional", "-passout", "pass:x", "-out", &file("locked1")]);
     for name in ["locked1", "locked8"] {
         let flags = ["--cert-file", &file("pkcs1.crt"), "--key-file", &file(name)];
-        let (code, output) = refused(&folder.path().join("data"), &flags);
+        let (code, output) = refused(&directory.path().join("data"), &flags);
         let cure = format!("`openssl pkey -in {} -out NEW.key`", file(name));
         assert!(code == 64 && output.contains("is encrypted") && output.contains(&cure), "{code}: {output}");
     }
     let flags = ["--cert-file", &file("pkcs1.crt"), "--key-file", &file("sec1")];
-    let (code, output) = refused(&folder.path().join("data"), &flags);
+    let (code, output) = refused(&directory.path().join("data"), &flags);
     assert!(code == 64 && output.contains("cannot be used"), "{code}: {output}");
 
     // Servers and clients refuse a key that other users can read, and a certificate of version 1.
     let both = |cert: &str, key: &str, why: &str| {
-        let (code, output) = refused(&folder.path().join("data"), &["--cert-file", cert, "--key-file", key]);
+        let (code, output) = refused(&directory.path().join("data"), &["--cert-file", cert, "--key-file", key]);
         assert!(code == 64 && output.contains(why), "{code}: {output}");
         let output = tenure(NOWHERE, &["--cert", cert, "--key", key, "get", "k"]);
         assert!(output.code == 64 && output.err.contains(why), "{}: {}", output.code, output.err);
@@ -546,10 +546,10 @@ fn one_for_servers_only_serves_clients_and_no_members() {
     let there = format!("https://{}", server.address);
     ok(&there, &["--cacert", &text(&authority.ca), "put", "k", "v"]);
 
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let (cert, key, ca) = (text(&door.cert), text(&door.key), text(&authority.ca));
     let flags = ["--peer-cert-file", &cert, "--peer-key-file", &key, "--peer-trusted-ca-file", &ca];
-    let (code, output) = refused(&folder.path().join("data"), &flags);
+    let (code, output) = refused(&directory.path().join("data"), &flags);
     assert!(code == 64 && output.contains("for both uses, server and client"), "{code}: {output}");
 }
 
@@ -569,7 +569,7 @@ fn versions_and_cipher_suites_are_those_of_the_flags() {
 
 #[test]
 fn wrong_tls_flags_say_what_to_do() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     for (flags, why) in [
         (vec!["--auto-tls", "--cipher-suites", "RC4"], "`RC4` is not one of TLS_"),
         (vec!["--auto-tls", "--tls-min-version", "TLS1.0"], "older versions are not safe"),
@@ -577,16 +577,18 @@ fn wrong_tls_flags_say_what_to_do() {
         (vec!["--listen", "0.0.0.0:0"], "give --auto-tls"),
         (vec!["--cert", "x", "--key", "y"], "--cert-file"),
     ] {
-        let (code, output) = refused(&folder.path().join("data"), &flags);
+        let (code, output) = refused(&directory.path().join("data"), &flags);
         assert!(code == 64 && output.contains(why), "{flags:?}: {code} {output}");
     }
 }
 
 /// Starts a server on all addresses. It refuses plain text, so `await_ready` does not work.
 fn begin_everywhere(program: &mut Command, flag: &str) -> Server {
-    let folder = tempfile::tempdir().unwrap();
-    program.args(["serve", "--listen", "0.0.0.0:0", "--auto-tls", flag, "--data-dir"]).arg(folder.path().join("data"));
-    Server::begin_by(program, folder, "")
+    let directory = tempfile::tempdir().unwrap();
+    program
+        .args(["serve", "--listen", "0.0.0.0:0", "--auto-tls", flag, "--data-dir"])
+        .arg(directory.path().join("data"));
+    Server::begin_by(program, directory, "")
 }
 
 #[test]
@@ -595,7 +597,7 @@ fn beyond_loopback_only_tls_is_taken() {
     let here = server.logged_address("serving on ").replace("0.0.0.0", "127.0.0.1");
     let response = http(&here, "GET", "/readyz", "", b"").unwrap();
     assert!(response.status == 400 && response.body.contains("takes only TLS"), "{response:?}");
-    let file = |name: &str| text(&server.folder.path().join(name));
+    let file = |name: &str| text(&server.directory.path().join(name));
     ok(NOWHERE, &["certs", "client", "a", "--data-dir", &file("data"), "--out", &file("")]);
     ok(&here, &["--cacert", &file("ca.crt"), "--cert", &file("a.crt"), "--key", &file("a.key"), "status"]);
 }
@@ -617,19 +619,19 @@ fn the_port_for_zookeeper_refuses_plain_text_even_if_the_other_one_is_local() {
 #[test]
 #[ignore = "needs openssl"]
 fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
-    let (authority, folder, address) = (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
+    let (authority, directory, address) = (Authority::new("ca"), tempfile::tempdir().unwrap(), free_address());
     let (door, client) = (authority.door(1), authority.client("app", 2));
-    let (store, file) = (folder.path().join("store.pem"), folder.path().join("zoo.cfg"));
+    let (store, file) = (directory.path().join("store.pem"), directory.path().join("zoo.cfg"));
     fs::write(&store, [door.key, door.cert].map(|file| fs::read(file).unwrap()).concat()).unwrap();
     fs::set_permissions(&store, fs::Permissions::from_mode(0o600)).unwrap();
     let (data, port, store, ca) =
-        (text(folder.path()), address.rsplit(':').next().unwrap(), text(&store), text(&authority.ca));
+        (text(directory.path()), address.rsplit(':').next().unwrap(), text(&store), text(&authority.ca));
     let lines = format!(
         "dataDir={data}\nadmin.enableServer=false\nsecureClientPort={port}\nssl.keyStore.location={store}\n\
          ssl.trustStore.location={ca}\nssl.trustStore.type=PEM\n"
     );
     fs::write(&file, lines).unwrap();
-    let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), folder, "");
+    let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), directory, "");
     let flags = ["-cert", &text(&client.cert), "-key", &text(&client.key)];
     wait_for("an answer", || answers_with_tls(&address, &flags));
     assert!(!answers_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
@@ -638,8 +640,8 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
 #[test]
 fn three_members_move_to_tls_while_clients_write() {
     let (mut members, cluster) = stable_three(&[]);
-    let folder = tempfile::tempdir().unwrap();
-    let secret = folder.path().join("secret");
+    let directory = tempfile::tempdir().unwrap();
+    let secret = directory.path().join("secret");
     fs::write(&secret, ok(NOWHERE, &["member", "secret"])).unwrap();
     let secret = text(&secret);
     let endpoints = members.iter().map(|member| member.address().to_owned()).collect::<Vec<_>>().join(",");
@@ -670,8 +672,8 @@ fn three_members_move_to_tls_while_clients_write() {
     for member in &members {
         ok(NOWHERE, &["certs", "tls-only", "--data-dir", &text(&member.server.data)]);
     }
-    ok(NOWHERE, &["certs", "client", "a", "--cluster-secret-file", &secret, "--out", &text(folder.path())]);
-    let ca = text(&folder.path().join("ca.crt"));
+    ok(NOWHERE, &["certs", "client", "a", "--cluster-secret-file", &secret, "--out", &text(directory.path())]);
+    let ca = text(&directory.path().join("ca.crt"));
     for member in &members {
         wait_for("the end of plain text", || plain_status(member.address()) == Some(400));
         let there = format!("https://{}", member.address());

@@ -56,8 +56,8 @@ fn stories_are_listed_and_a_wrong_name_is_refused() {
 
 #[test]
 fn a_run_is_written_as_json_and_as_a_page_that_needs_no_script() {
-    let folder = tempfile::tempdir().unwrap();
-    let page = folder.path().join("page.html");
+    let directory = tempfile::tempdir().unwrap();
+    let page = directory.path().join("page.html");
     let output = tenure("127.0.0.1:1", &["tour", "lost-reply", "--json", "--html", page.to_str().unwrap()]);
     let story: Value = serde_json::from_str(&output.out).unwrap();
     assert_eq!(story.pointer("/0/acts/0/damage"), Some(&1.into()));
@@ -129,13 +129,13 @@ fn a_member_runs_stories_apart_from_its_data_and_not_for_strangers() {
 
 #[test]
 fn a_story_cleans_up_when_its_parent_is_gone() {
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let mut story = Command::new(TENURE);
-    story.args(["tour", "dead-holder", "--events"]).env("TMPDIR", folder.path());
+    story.args(["tour", "dead-holder", "--events"]).env("TMPDIR", directory.path());
     let mut story = story.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
     let mut events = BufReader::new(story.stdout.take().unwrap()).lines();
     assert!(events.any(|event| event.unwrap().contains("<svg")));
     drop((events, story.stdin.take()));
     assert!(story.wait().unwrap().success());
-    assert_eq!(std::fs::read_dir(folder.path()).unwrap().count(), 0);
+    assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0);
 }

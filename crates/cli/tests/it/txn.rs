@@ -444,7 +444,7 @@ fn transactions_from_a_shell() {
     assert_eq!(second.code, 10, "{}", second.err);
     assert!(second.out.contains("ann"), "{}", second.out);
     assert!(second.err.starts_with("error: compare 0 does not hold: key `seat/12` is at version 1"), "{}", second.err);
-    let file = server.folder.path().join("txn.json");
+    let file = server.directory.path().join("txn.json");
     std::fs::write(&file, txn).unwrap();
     let third = tenure_fed(at, &["txn", file.to_str().unwrap(), "-o", "json"], "");
     let reply: Value = serde_json::from_str(&third.out).unwrap();

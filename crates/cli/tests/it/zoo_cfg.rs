@@ -12,31 +12,31 @@ fn port(address: &str) -> &str {
     address.rsplit(':').next().unwrap()
 }
 
-/// A folder that is the `dataDir` of its own `zoo.cfg`.
-fn folder_with(lines: &str) -> tempfile::TempDir {
-    let folder = tempfile::tempdir().unwrap();
-    fs::write(folder.path().join("zoo.cfg"), format!("dataDir={}\n{lines}", folder.path().display())).unwrap();
-    folder
+/// A directory that is the `dataDir` of its own `zoo.cfg`.
+fn directory_with(lines: &str) -> tempfile::TempDir {
+    let directory = tempfile::tempdir().unwrap();
+    fs::write(directory.path().join("zoo.cfg"), format!("dataDir={}\n{lines}", directory.path().display())).unwrap();
+    directory
 }
 
-fn command(folder: &Path) -> Command {
+fn command(directory: &Path) -> Command {
     let mut command = Command::new(TENURE);
-    command.arg("zookeeper").arg(folder.join("zoo.cfg"));
+    command.arg("zookeeper").arg(directory.join("zoo.cfg"));
     command
 }
 
 #[test]
 fn the_sample_file_starts_a_member_that_says_what_it_did() {
     let (clients, own) = (free_address(), free_address());
-    let folder = folder_with(&format!(
+    let directory = directory_with(&format!(
         "# The number of milliseconds of each tick\ntickTime=2000\ninitLimit=10\nsyncLimit=5\nclientPort={}\n\
          #maxClientCnxns=60\nadmin.serverPort={}\nzookeeper=unknown\n",
         port(&clients),
         port(&own)
     ));
-    let mut command = command(folder.path());
+    let mut command = command(directory.path());
     command.env("SERVER_JVMFLAGS", "-Xmx1g -Djute.maxbuffer=4194304").args(["--label", "from-a-flag"]);
-    let mut server = Server::begin_by(&mut command, folder, &own);
+    let mut server = Server::begin_by(&mut command, directory, &own);
     server.await_ready();
     let mut client = ZooKeeperClient::connect(&clients);
     assert_eq!((client.timeout_ms, client.create("/large", &vec![7; 3_000_000])), (40_000, 0));
@@ -45,7 +45,7 @@ fn the_sample_file_starts_a_member_that_says_what_it_did() {
     server.await_log(&format!("other machines can connect to 0.0.0.0:{} in plain text", port(&clients)));
     server.await_log(&format!("serving on {own} "));
     // Plain text for ZooKeeper's clients does not open Tenure's own port.
-    let (code, why) = ended(self::command(server.folder.path()).args(["--listen", "0.0.0.0:0"]));
+    let (code, why) = ended(self::command(server.directory.path()).args(["--listen", "0.0.0.0:0"]));
     assert!(code == 64 && why.contains("0.0.0.0:0 can be reached from other machines"), "{why}");
 }
 
@@ -56,20 +56,20 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
     let members = (1..=3).map(|id| format!("server.{id}={}:{}\n", free_address(), port(&free_address())));
     let members: String = members.collect();
     let begin = |(clients, id): (&String, u32)| {
-        let folder = folder_with(&format!(
+        let directory = directory_with(&format!(
             "admin.enableServer=false\ntickTime=500\nclientPort={}\nreconfigEnabled=true\n\
              4lw.commands.whitelist=*\nstandaloneEnabled=false\n{members}",
             port(clients)
         ));
-        fs::write(folder.path().join("myid"), format!("{id}\n")).unwrap();
-        let script = folder.path().join("zkServer.sh");
+        fs::write(directory.path().join("myid"), format!("{id}\n")).unwrap();
+        let script = directory.path().join("zkServer.sh");
         std::os::unix::fs::symlink(TENURE, &script).unwrap();
         let (code, why) = ended(Command::new(&script).arg("start"));
         assert!(code == 64 && why.contains("start-foreground FILE"), "{why}");
         let mut command = Command::new(script);
-        command.arg("start-foreground").arg(folder.path().join("zoo.cfg")).arg(STABLE_LEADER).env_clear();
+        command.arg("start-foreground").arg(directory.path().join("zoo.cfg")).arg(STABLE_LEADER).env_clear();
         command.env("SERVER_JVMFLAGS", "-Dzookeeper.DigestAuthenticationProvider.superDigest=super:x");
-        Server::begin_by(&mut command, folder, "")
+        Server::begin_by(&mut command, directory, "")
     };
     let servers: Vec<Server> = clients.iter().zip(1..).map(begin).collect();
     assert_eq!(ZooKeeperClient::connect(&clients[0]).create("/shared", b""), 0);
@@ -81,8 +81,8 @@ fn three_members_share_a_machine_under_the_name_of_the_script() {
 #[test]
 fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     let (clients, own) = (free_address(), free_address());
-    let folder = folder_with(&format!("admin.serverPort={}\n", port(&own)));
-    let path = &folder.path().to_owned();
+    let directory = directory_with(&format!("admin.serverPort={}\n", port(&own)));
+    let path = &directory.path().to_owned();
     let file =
         format!("{}dynamicConfigFile={}/dynamic\n", fs::read_to_string(path.join("zoo.cfg")).unwrap(), path.display());
     fs::write(path.join("zoo.cfg"), file).unwrap();
@@ -102,7 +102,7 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
     let data = path.join("tenure");
     ok(&own, &["migrate", "from-zookeeper", &source, "--data-dir", data.to_str().unwrap(), "--name", "n7"]);
     let other = TcpListener::bind(other).unwrap();
-    let mut server = Server::begin_by(&mut command(path), folder, &own);
+    let mut server = Server::begin_by(&mut command(path), directory, &own);
     server.await_ready();
     assert!(ZooKeeperClient::connect(&clients).exists("/moved"));
     // The copy is a cluster of its own, and has no business with the other servers of the file.
@@ -113,7 +113,7 @@ fn the_data_of_a_zookeeper_is_not_silently_left_behind() {
 
 #[test]
 fn a_key_that_protects_is_never_ignored() {
-    let folder = folder_with("clientPort=2181\nrequireClientAuthScheme=sasl\n");
-    let (code, why) = ended(&mut command(folder.path()));
+    let directory = directory_with("clientPort=2181\nrequireClientAuthScheme=sasl\n");
+    let (code, why) = ended(&mut command(directory.path()));
     assert!(code == 64 && why.contains("zoo.cfg: requireClientAuthScheme is refused: SASL"), "{why}");
 }

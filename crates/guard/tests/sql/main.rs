@@ -1,5 +1,5 @@
-//! Tests the SQL guards with real databases. Each server starts once, in its own folder, and ends
-//! with this program.
+//! Tests the SQL guards with real databases. Each server starts once, in its own directory, and
+//! ends with this program.
 
 #![allow(clippy::unwrap_used, reason = "a test may stop where it stands")]
 #![cfg(target_os = "linux")]

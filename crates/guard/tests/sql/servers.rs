@@ -121,8 +121,8 @@ impl Served for sqlx::Postgres {
     async fn address() -> String {
         static SERVER: OnceLock<Server> = OnceLock::new();
         let server = SERVER.get_or_init(|| {
-            let folder = folder("postgres");
-            let (port, data) = (reserved_port(), folder.join("data"));
+            let directory = directory("postgres");
+            let (port, data) = (reserved_port(), directory.join("data"));
             let initdb = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync", "-D"];
             finish(program("initdb", "postgres").args(initdb).arg(&data));
             let mut start = program("postgres", "postgres");
@@ -130,8 +130,8 @@ impl Served for sqlx::Postgres {
                 .arg("-D")
                 .arg(&data)
                 .args(["-p", &port.to_string(), "-c", "fsync=off", "-h", "127.0.0.1", "-k"])
-                .arg(&folder);
-            Server::start(start, "QUIT", folder, port)
+                .arg(&directory);
+            Server::start(start, "QUIT", directory, port)
         });
         let root = format!("postgres://postgres@127.0.0.1:{}/", server.port);
         new_database::<Self>(&root, "postgres").await
@@ -145,16 +145,16 @@ impl Served for sqlx::MySql {
     async fn address() -> String {
         static SERVER: OnceLock<Server> = OnceLock::new();
         let server = SERVER.get_or_init(|| {
-            let folder = folder("mysql");
-            let (port, data) = (reserved_port(), format!("--datadir={}", folder.join("data").display()));
+            let directory = directory("mysql");
+            let (port, data) = (reserved_port(), format!("--datadir={}", directory.join("data").display()));
             let install = ["--auth-root-authentication-method=normal", "--skip-test-db", &data];
             finish(program("mariadb-install-db", "mysql").args(install));
             // The defaults of the package would use a shared socket and pid file.
             let mut start = program("mariadbd", "mysql");
-            let own = |name: &str| format!("--{name}={}", folder.join(name).display());
+            let own = |name: &str| format!("--{name}={}", directory.join(name).display());
             start.args([data, own("socket"), own("pid-file"), format!("--port={port}")]);
             start.args(["--bind-address=127.0.0.1", "--innodb-flush-log-at-trx-commit=0"]);
-            Server::start(start, "KILL", folder, port)
+            Server::start(start, "KILL", directory, port)
         });
         let root = format!("mysql://root@127.0.0.1:{}/", server.port);
         new_database::<Self>(&root, "mysql").await
@@ -166,15 +166,15 @@ impl Served for sqlx::Sqlite {
     const KIND: &'static str = "sqlite";
 
     async fn address() -> String {
-        static FOLDER: OnceLock<Server> = OnceLock::new();
-        let server = FOLDER.get_or_init(|| {
+        static DIRECTORY: OnceLock<Server> = OnceLock::new();
+        let server = DIRECTORY.get_or_init(|| {
             let mut nothing = Command::new("sleep");
             nothing.arg("infinity");
             // In memory if possible, because some tests commit thousands of times.
-            let directory = tempfile::Builder::new().prefix("tenure-guard-sqlite-").tempdir_in("/dev/shm");
-            Server::start(nothing, "KILL", directory.map_or_else(|_| folder("sqlite"), tempfile::TempDir::keep), 0)
+            let in_memory = tempfile::Builder::new().prefix("tenure-guard-sqlite-").tempdir_in("/dev/shm");
+            Server::start(nothing, "KILL", in_memory.map_or_else(|_| directory("sqlite"), tempfile::TempDir::keep), 0)
         });
-        format!("sqlite:{}?mode=rwc", server.folder.join(new_name()).display())
+        format!("sqlite:{}?mode=rwc", server.directory.join(new_name()).display())
     }
 }
 
@@ -201,19 +201,19 @@ impl Tenure {
 
     /// The certificate authority of the service (PEM).
     pub(crate) fn authority(&self) -> Vec<u8> {
-        let data = self.server.folder.join("data");
+        let data = self.server.directory.join("data");
         Command::new(tenure_program()).args(["certs", "ca", "--data-dir"]).arg(data).output().unwrap().stdout
     }
 }
 
 pub(crate) async fn tenure() -> Tenure {
     let mut start = Command::new(tenure_program());
-    let folder = folder("tenure");
+    let directory = directory("tenure");
     // It accepts plain text too.
-    start.args(["serve", "--auto-tls", "--listen", "127.0.0.1:0", "--data-dir"]).arg(folder.join("data"));
-    let server = Server::start(start, "KILL", folder, 0);
+    start.args(["serve", "--auto-tls", "--listen", "127.0.0.1:0", "--data-dir"]).arg(directory.join("data"));
+    let server = Server::start(start, "KILL", directory, 0);
     let address = || {
-        let log = std::fs::read_to_string(server.folder.join("log")).ok()?;
+        let log = std::fs::read_to_string(server.directory.join("log")).ok()?;
         Some(log.split_once("serving on ")?.1.split_once(" at revision")?.0.to_owned())
     };
     wait_for("Tenure to report its address", async || address().is_some()).await;
@@ -235,7 +235,7 @@ fn tenure_program() -> PathBuf {
 
 /// PgBouncer in transaction mode, with one connection to the database of `url`.
 pub(crate) fn pgbouncer(url: &str) -> (Server, String) {
-    let folder = folder("pgbouncer");
+    let directory = directory("pgbouncer");
     let port = reserved_port();
     let (server, database) = url.rsplit_once('/').unwrap();
     let upstream = server.rsplit_once(':').unwrap().1;
@@ -243,33 +243,33 @@ pub(crate) fn pgbouncer(url: &str) -> (Server, String) {
         "[databases]\n{database} = host=127.0.0.1 port={upstream} user=postgres pool_size=1\n[pgbouncer]\n\
          listen_addr = 127.0.0.1\nlisten_port = {port}\nunix_socket_dir =\nauth_type = any\npool_mode = transaction\n"
     );
-    let file = folder.join("pgbouncer.ini");
+    let file = directory.join("pgbouncer.ini");
     std::fs::write(&file, settings).unwrap();
     let mut start = program("pgbouncer", "postgres");
     start.arg(file);
-    (Server::start(start, "KILL", folder, port), format!("postgres://postgres@127.0.0.1:{port}/{database}"))
+    (Server::start(start, "KILL", directory, port), format!("postgres://postgres@127.0.0.1:{port}/{database}"))
 }
 
-/// A server that ends together with this value or this process. Its folder is deleted too.
+/// A server that ends together with this value or this process. Its directory is deleted too.
 pub(crate) struct Server {
     port: u16,
-    folder: PathBuf,
+    directory: PathBuf,
     keeper: Child,
 }
 
 impl Server {
-    fn start(server: Command, signal: &str, folder: PathBuf, port: u16) -> Self {
+    fn start(server: Command, signal: &str, directory: PathBuf, port: u16) -> Self {
         // The shell reads until this process ends, in whatever way, and closes the pipe.
-        let script = "folder=$1 signal=$2; shift 2; \"$@\" >\"$folder/log\" 2>&1 </dev/null & \
-                      read -r _; kill -$signal $!; wait; rm -rf \"$folder\"";
+        let script = "directory=$1 signal=$2; shift 2; \"$@\" >\"$directory/log\" 2>&1 </dev/null & \
+                      read -r _; kill -$signal $!; wait; rm -rf \"$directory\"";
         let keeper = Command::new("sh")
             .args(["-c", script, "keeper"])
-            .args([folder.as_os_str(), OsStr::new(signal), server.get_program()])
+            .args([directory.as_os_str(), OsStr::new(signal), server.get_program()])
             .args(server.get_args())
             .stdin(Stdio::piped())
             .spawn()
             .unwrap();
-        Self { port, folder, keeper }
+        Self { port, directory, keeper }
     }
 }
 
@@ -282,8 +282,8 @@ impl Drop for Server {
 
 /// Database servers refuse to run as root, so they get their own user.
 fn program(name: &str, user: &str) -> Command {
-    let path = ["/usr/sbin", "/usr/bin", "/usr/local/bin"].map(PathBuf::from).into_iter().chain(postgres_folders());
-    let found = path.map(|folder| folder.join(name)).find(|file| file.exists());
+    let path = ["/usr/sbin", "/usr/bin", "/usr/local/bin"].map(PathBuf::from).into_iter().chain(postgres_directories());
+    let found = path.map(|directory| directory.join(name)).find(|file| file.exists());
     let found = found.unwrap_or_else(|| panic!("`{name}` is missing: `cargo xtask test` installs it"));
     if !rustix::process::getuid().is_root() {
         return Command::new(found);
@@ -293,7 +293,7 @@ fn program(name: &str, user: &str) -> Command {
     command
 }
 
-fn postgres_folders() -> impl Iterator<Item = PathBuf> {
+fn postgres_directories() -> impl Iterator<Item = PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     versions.map(|version| version.path().join("bin"))
 }
@@ -303,12 +303,12 @@ fn finish(command: &mut Command) {
     assert!(done.status.success(), "{command:?}\n{}", String::from_utf8_lossy(&done.stderr));
 }
 
-/// A folder in which the servers of all users may write.
-fn folder(name: &str) -> PathBuf {
-    let folder = tempfile::Builder::new().prefix(&format!("tenure-guard-{name}-")).tempdir().unwrap().keep();
+/// A directory in which the servers of all users may write.
+fn directory(name: &str) -> PathBuf {
+    let directory = tempfile::Builder::new().prefix(&format!("tenure-guard-{name}-")).tempdir().unwrap().keep();
     let all = std::os::unix::fs::PermissionsExt::from_mode(0o777);
-    std::fs::set_permissions(Path::new(&folder), all).unwrap();
-    folder
+    std::fs::set_permissions(Path::new(&directory), all).unwrap();
+    directory
 }
 
 fn new_name() -> String {

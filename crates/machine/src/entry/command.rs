@@ -468,9 +468,9 @@ coded_enum! {
         /// What a member registers at each start.
         MemberRegister {
             id: MemberId,
-            /// Drawn for each new data folder. Never all zeros.
+            /// Drawn for each new data directory. Never all zeros.
             storage: [u8; 16],
-            /// How often that folder was started, including this start.
+            /// How often that directory was started, including this start.
             boots: u64,
             /// Empty to keep the address of the table.
             peer: Box<str>,

@@ -177,9 +177,9 @@ coded_struct! {
         pub role: MemberRole,
         /// The member that is removed by the same configuration change that makes this one a voter.
         pub replaces: Option<MemberId>,
-        /// The id of its data folder. All zeros until it first starts.
+        /// The id of its data directory. All zeros until it first starts.
         pub storage: [u8; 16],
-        /// How often that folder was started.
+        /// How often that directory was started.
         pub boots: u64,
         /// The highest log index that its log is known to have reached.
         pub seen: Index,
@@ -308,12 +308,12 @@ coded_enum! {
         MemberRemoved {
             id: MemberId,
         } = 22,
-        /// The member first started with another data folder, and this one lacks what that one has
-        /// acknowledged.
+        /// The member first started with another data directory, and this one lacks what that one
+        /// has acknowledged.
         OtherStorage {
             id: MemberId,
         } = 23,
-        /// The data folder is an old copy: it has counted fewer starts than the cluster knows.
+        /// The data directory is an old copy: it has counted fewer starts than the cluster knows.
         RolledBack {
             id: MemberId,
             boots: u64,
@@ -459,19 +459,19 @@ impl fmt::Display for Rejection {
                 write!(f, "member `{name}` ({:016x}) at {peer} already has this id, name or address", id.0)
             }
             Self::MemberRemoved { id } => {
-                write!(f, "member {:016x} was removed from the cluster: add a new one, with an empty folder", id.0)
+                write!(f, "member {:016x} was removed from the cluster: add a new one, with an empty directory", id.0)
             }
             Self::OtherStorage { id } => {
                 write!(
                     f,
-                    "this is not the data folder that member {:016x} first started with: restore that folder, or replace the member",
+                    "this is not the data directory that member {:016x} first started with: restore that directory, or replace the member",
                     id.0
                 )
             }
             Self::RolledBack { id, boots, recorded } => {
                 write!(
                     f,
-                    "the data folder of member {:016x} is an old copy: it has {boots} starts, but the cluster knows of {recorded}: \
+                    "the data directory of member {:016x} is an old copy: it has {boots} starts, but the cluster knows of {recorded}: \
                      replace the member",
                     id.0
                 )

@@ -1,4 +1,4 @@
-//! The table of members: who belongs to the cluster, where to reach them, and which data folder
+//! The table of members: who belongs to the cluster, where to reach them, and which data directory
 //! each one had when it last started.
 //!
 //! Operators change this table. The leader then changes the configuration of the consensus to
@@ -11,21 +11,21 @@
 //! - Two live members never have the same name, nor the same peer address unless one replaces the
 //!   other.
 //! - The last voter cannot be removed or replaced, nor can the last voter that has started.
-//! - A member must register with the data folder that it first started with. A folder that has
-//!   counted fewer starts than the table is an old copy, and is refused.
+//! - A member must register with the data directory that it first started with. A directory that
+//!   has counted fewer starts than the table is an old copy, and is refused.
 //! - A member whose release does not support the cluster's behaviour version is refused. The
 //!   version is only raised when every live member that has started supports it.
 //!
-//! For this a member draws a storage id for each new folder, and durably counts its starts there,
-//! before it registers.
+//! For this a member draws a storage id for each new directory, and durably counts its starts
+//! there, before it registers.
 //!
 //! An operation on members must be the only one of its transaction. It takes no revision and makes
 //! no change that watchers see, but it is remembered like any request and enters the running
 //! checksum.
 //!
 //! `seen` is the highest log index that a member is known to have had in its log. It is part of the
-//! state, so that any later leader can distinguish a member that is behind from a folder that was
-//! restored from an old copy.
+//! state, so that any later leader can distinguish a member that is behind from a directory that
+//! was restored from an old copy.
 
 use crate::entry::codec::{DecodeError, Reader, Write};
 use crate::entry::coded::Coded;
@@ -200,7 +200,7 @@ impl Members {
             return Err(Rejection::invalid(format!("a member can have at most {CLIENTS_MAX} client URLs")));
         }
         if !new.has_come() {
-            return Err(Rejection::invalid("the data folder of the member has no storage id"));
+            return Err(Rejection::invalid("the data directory of the member has no storage id"));
         }
         if before.has_come() && before.storage != new.storage {
             return Err(Rejection::OtherStorage { id: new.id });
@@ -279,7 +279,7 @@ impl Members {
         self.version += u64::from(!same);
     }
 
-    /// The section of a snapshot. It is empty for a table that was never changed, as in folders
+    /// The section of a snapshot. It is empty for a table that was never changed, as in directories
     /// that are older than this table.
     pub(crate) fn section(&self) -> Vec<u8> {
         if self.version == 0 {

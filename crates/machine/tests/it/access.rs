@@ -1001,9 +1001,9 @@ fn users_survive_a_snapshot() {
     assert!(is_denied(log.call("bob", Op::Put(put("b")))));
 }
 
-/// The bytes of a user in older data folders. No field may be added or removed.
+/// The bytes of a user in older data directories. No field may be added or removed.
 #[test]
-fn users_of_older_folders_load() {
+fn users_of_older_directories_load() {
     let user = User { password: "$2a$".into(), no_password: false, roles: vec!["app".into()], since: 3 };
     let stored = Object::from_record(b"\x01\x16\x04$2a$\x00\x01\x03app\x03").unwrap();
     assert_eq!(User::of(&stored), Some(&user));

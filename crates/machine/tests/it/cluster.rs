@@ -182,7 +182,7 @@ fn one_backup_restored_twice_gives_no_token_twice() {
         let mut log = Log { machine: load(&backup), stamp: old.stamp };
         if let Some(revision) = revision {
             log.machine.restore(Revision(revision), identity).unwrap();
-            // The snapshot that the new folder begins with.
+            // The snapshot that the new directory begins with.
             log = log.reloaded();
         }
         log

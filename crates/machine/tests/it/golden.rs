@@ -411,7 +411,7 @@ fn a_snapshot_of_everything_loads() {
     assert_eq!(loaded.next_deadline(0), Some(LogTime(1500)));
 }
 
-/// A folder that is older than the table of members has no such block, and one without members
+/// A directory that is older than the table of members has no such block, and one without members
 /// still writes none.
 #[test]
 fn a_snapshot_with_members_loads() {

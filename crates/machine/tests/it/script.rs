@@ -32,9 +32,9 @@ fn native_scripts() {
     run_all("scripts/native", Script::native);
 }
 
-fn run_all(folder: &str, begin: fn() -> Script) {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join(folder);
-    let mut files: Vec<_> = std::fs::read_dir(&folder).unwrap().map(|f| f.unwrap().path()).collect();
+fn run_all(directory: &str, begin: fn() -> Script) {
+    let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join(directory);
+    let mut files: Vec<_> = std::fs::read_dir(&directory).unwrap().map(|f| f.unwrap().path()).collect();
     files.retain(|file| file.extension().is_some_and(|e| e == "txt"));
     files.sort();
     assert!(!files.is_empty(), "the scripts are there");

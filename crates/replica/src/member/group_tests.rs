@@ -9,7 +9,7 @@ use protobuf::Message as _;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use tenure_machine::{LogTime, MemberRole, Op, Reply, Wait, v1};
 
-/// One member with its folder and its worker.
+/// One member with its directory and its worker.
 struct Node {
     id: MemberId,
     /// Its real address, whatever the table or a flag says.
@@ -784,7 +784,7 @@ fn the_snapshot_from_which_the_log_goes_on_is_found_among_others() {
 }
 
 #[test]
-fn a_folder_that_is_not_the_registered_one_is_refused() {
+fn a_directory_that_is_not_the_registered_one_is_refused() {
     let mut group = Group::new(3);
     let leader = group.leader();
     group.until("three are registered", |g| g.is_registered(3));
@@ -803,14 +803,14 @@ fn a_folder_that_is_not_the_registered_one_is_refused() {
     let fault = group.nodes[at].fault.clone().unwrap();
     let cure = format!("`tenure member replace n{victim} NEW-NAME --peer HOST:PORT`");
     assert!(fault.contains("a copy was put back") && fault.contains(&cure), "{fault}");
-    // The folder is wiped.
+    // The directory is wiped.
     group.nodes[at].disk = MemoryDisk::new();
     group.nodes[at].config.random = [77; 32];
     group.start(victim);
     group.pass(500);
     let fault = group.nodes[at].fault.clone().unwrap();
     assert!(fault.contains("wiped or swapped"), "{fault}");
-    // The right folder is accepted.
+    // The right directory is accepted.
     group.nodes[at].disk = newest;
     group.start(victim);
     group.agree();
@@ -938,7 +938,7 @@ fn a_member_that_is_silent_is_not_connected() {
     assert!(is_connected(&mut group));
 }
 
-/// An old copy of its folder is started elsewhere. It is refused, and stops.
+/// An old copy of its directory is started elsewhere. It is refused, and stops.
 #[test]
 fn a_refused_copy_is_no_alarm_while_the_member_is_connected() {
     let mut group = Group::new(3);
@@ -960,7 +960,7 @@ fn a_refused_copy_is_no_alarm_while_the_member_is_connected() {
 }
 
 #[test]
-fn a_folder_put_back_by_one_start_is_refused() {
+fn a_directory_put_back_by_one_start_is_refused() {
     let mut group = Group::new(3);
     group.leader();
     group.until("three are registered", |g| g.is_registered(3));

@@ -66,9 +66,9 @@
 //!
 //! # Limits
 //!
-//! An attacker that can pass for a member, with the id of its folder, can do harm: as the leader it
-//! can commit entries of its own. That takes the cluster's certificates or, without TLS, access to
-//! the network path or to the machine.
+//! An attacker that can pass for a member, with the id of its directory, can do harm: as the leader
+//! it can commit entries of its own. That takes the cluster's certificates or, without TLS, access
+//! to the network path or to the machine.
 
 use super::READ_NUMBERS;
 use super::consensus::Consensus;

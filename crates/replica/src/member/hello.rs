@@ -7,9 +7,9 @@
 //!   different tokens, the cluster id those whose members were started separately.
 //! - That it comes from a member: one in the table, in the flags of this start, or named by a
 //!   member.
-//! - That it has the data folder that is registered in the log. A member has promised votes and
-//!   acknowledged entries. A folder that was wiped, swapped or restored from a copy does not have
-//!   them.
+//! - That it has the data directory that is registered in the log. A member has promised votes and
+//!   acknowledged entries. A directory that was wiped, swapped or restored from a copy does not
+//!   have them.
 //!
 //! A member that was away does not know which members were added. While it has no leader, it lets a
 //! few strangers in, because one of them may be the leader that brings it up to date.
@@ -17,8 +17,8 @@
 //! # Limits
 //!
 //! A member of a static start that was wiped before any other had heard of it is not detected. Nor
-//! is an old copy of a folder from when its member was the only voter: it knows no other member to
-//! ask.
+//! is an old copy of a directory from when its member was the only voter: it knows no other member
+//! to ask.
 
 use super::links::Link;
 use super::standing::is_another_of_one_count;
@@ -31,7 +31,7 @@ use tenure_machine::{Index, MemberId, MemberRecord, Op};
 /// How many unknown members may be connected at a time.
 pub(super) const UNKNOWN_MAX: usize = 8;
 
-/// What the log says about a member's folder.
+/// What the log says about a member's directory.
 struct Registered {
     /// `None`: it has never connected.
     storage: Option<[u8; 16]>,
@@ -83,7 +83,8 @@ impl<D: Disk> Member<D> {
             return Ok(());
         }
         if let Err(refusal) = self.check_hello(hello).and_then(|()| self.compare_left_out(hello)) {
-            // While the member itself is connected, a refused copy of its folder raises no alarm.
+            // While the member itself is connected, a refused copy of its directory raises no
+            // alarm.
             if !self.links.connected.contains_key(&hello.member) {
                 let is_known = self.is_known(hello.member);
                 self.links.note_problem(hello.member, format!("refused here: {}", refusal.why), is_known);
@@ -111,7 +112,7 @@ impl<D: Disk> Member<D> {
             let index = Index(self.raft.matched(peer).min(self.raft.committed()));
             let is_news = self.machine.member(peer).is_some_and(|r| r.is_live() && r.seen < index);
             self.raft.unreachable(peer);
-            // So that any later leader detects a folder that returns with less.
+            // So that any later leader detects a directory that returns with less.
             if is_news && !self.stopping {
                 self.propose_soon(Op::MemberSeen { id: peer, index });
             }
@@ -161,14 +162,14 @@ impl<D: Disk> Member<D> {
         let own = self.machine.cluster();
         if own != 0 && hello.cluster != 0 && own != hello.cluster {
             return refusal(format!(
-                "member `{name}` holds the data of cluster {:016x}, this one of {own:016x}: they were started separately; empty the folder of the member that should join, and add it with `tenure member add`",
+                "member `{name}` holds the data of cluster {:016x}, this one of {own:016x}: they were started separately; empty the directory of the member that should join, and add it with `tenure member add`",
                 hello.cluster
             ));
         }
         match self.machine.member(hello.member) {
             Some(record) => self.check_record(hello, record),
             None if self.is_known(hello.member) || self.may_be_added_since(hello) => {
-                self.check_folder(hello, self.known_folder(hello.member))
+                self.check_directory(hello, self.known_directory(hello.member))
             }
             // Started with other new members, it would found a second cluster beside this one.
             None if own != 0 && hello.cluster == 0 && hello.join == [0; 16] => fatal(format!(
@@ -201,21 +202,21 @@ impl<D: Disk> Member<D> {
         if *hello.name != **name {
             return refusal(format!("member {} is called `{name}`, not `{}`: check --name", record.id, hello.name));
         }
-        let registered = self.known_folder(record.id);
+        let registered = self.known_directory(record.id);
         if registered.storage.is_none() && record.join != [0; 32] && record.join != join_digest(&hello.join) {
             return fatal(format!("the join token of member `{name}` is wrong or outdated: use the newest one"));
         }
-        self.check_folder(hello, registered)
+        self.check_directory(hello, registered)
     }
 
-    fn check_folder(&self, hello: &Hello, registered: Registered) -> Result<(), PeerRefusal> {
+    fn check_directory(&self, hello: &Hello, registered: Registered) -> Result<(), PeerRefusal> {
         let name = &hello.name;
         if self.config.sabotage == Some(Sabotage::ForgetStorage) {
             return Ok(());
         }
         if registered.storage.is_some_and(|storage| storage != hello.storage) {
             return fatal(format!(
-                "member `{name}` comes with another data folder than the one it was registered with: the folder was wiped or swapped, and the votes and entries it had given its word for are not in it; put the old folder back, or use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
+                "member `{name}` comes with another data directory than the one it was registered with: the directory was wiped or swapped, and the votes and entries it had given its word for are not in it; put the old directory back, or use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
             ));
         }
         if hello.boots < registered.boots
@@ -223,16 +224,16 @@ impl<D: Disk> Member<D> {
             || hello.last_index < registered.end
         {
             return fatal(format!(
-                "the data folder of member `{name}` is older than what the member has acknowledged: a copy was put back; put the newest folder in its place, or use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
+                "the data directory of member `{name}` is older than what the member has acknowledged: a copy was put back; put the newest directory in its place, or use `tenure member replace {name} NEW-NAME --peer HOST:PORT`"
             ));
         }
         Ok(())
     }
 
-    /// What is known of a member's folder. After a start, entries count too that are in the log but
-    /// not known to be committed: they may have been applied before, and they come from the member
-    /// itself.
-    fn known_folder(&self, id: MemberId) -> Registered {
+    /// What is known of a member's directory. After a start, entries count too that are in the log
+    /// but not known to be committed: they may have been applied before, and they come from the
+    /// member itself.
+    fn known_directory(&self, id: MemberId) -> Registered {
         let record = self.machine.member(id);
         let mut known = Registered {
             storage: record.filter(|r| r.has_come()).map(|r| r.storage),
@@ -244,7 +245,7 @@ impl<D: Disk> Member<D> {
         }
         for op in self.unapplied_batches().flatten().flat_map(|batch| batch.txns).flat_map(|txn| txn.then) {
             match op {
-                // A registration with a different folder than the first is refused when it is
+                // A registration with a different directory than the first is refused when it is
                 // applied.
                 Op::MemberRegister { id: of, storage, boots, .. }
                     if of == id && known.storage.is_none_or(|first| first == storage) =>

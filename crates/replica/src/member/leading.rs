@@ -52,7 +52,7 @@ pub(super) struct Lead {
     pub(super) serving: bool,
     /// The first entry of the cluster is proposed.
     pub(super) genesis: bool,
-    /// Data folders whose registration is in the log but not applied yet. They already count:
+    /// Data directories whose registration is in the log but not applied yet. They already count:
     /// otherwise a member whose vote is needed for its own registration could not connect.
     registered: BTreeMap<MemberId, [u8; 16]>,
 }
@@ -100,7 +100,7 @@ impl Lead {
         self.since.saturating_add(stamp.0.saturating_sub(self.base.0))
     }
 
-    /// Records the data folders that an entry of the log registers.
+    /// Records the data directories that an entry of the log registers.
     pub(super) fn note_registrations(&mut self, batch: &Batch) {
         for op in batch.txns.iter().flat_map(|t| &t.then) {
             if let Op::MemberRegister { id, storage, .. } = op {
@@ -109,8 +109,8 @@ impl Lead {
         }
     }
 
-    /// The data folder of a member: from the state, or else from a registration that is not applied
-    /// yet.
+    /// The data directory of a member: from the state, or else from a registration that is not
+    /// applied yet.
     pub(super) fn registered(&self, machine: &Machine, id: MemberId) -> Option<[u8; 16]> {
         let applied = machine.member(id).filter(|r| r.has_come()).map(|r| r.storage);
         applied.or_else(|| self.registered.get(&id).copied())
@@ -153,8 +153,8 @@ impl<D: Disk> Member<D> {
         if self.disk_full() {
             self.requests.refuse_growth(&mut self.outbox);
         }
-        // The previous leader had this much, and all of it will be committed. If its folder returns
-        // with less, it is not the same.
+        // The previous leader had this much, and all of it will be committed. If its directory
+        // returns with less, it is not the same.
         let (old, index) = self.following.leader_end;
         let last = self.raft.store().last_index();
         if index <= last && self.machine.member(old).is_some_and(|r| r.is_live() && r.seen.0 < index) {

@@ -10,14 +10,15 @@
 //! - A member that replaces another is added in the same change that removes the other.
 //! - A leader that is to be removed first hands over.
 //!
-//! Each member keeps its own row of the table correct: its folder, its release, and its address. An
-//! address at which others have reached it wins, so an address that was mistyped or has changed
+//! Each member keeps its own row of the table correct: its directory, its release, and its address.
+//! An address at which others have reached it wins, so an address that was mistyped or has changed
 //! does not cut it off.
 //!
 //! # Which acknowledgements count
 //!
-//! An acknowledgement counts only if it comes from the registered folder. While too few folders are
-//! registered, others count too, because the entry that registers them needs a majority.
+//! An acknowledgement counts only if it comes from the registered directory. While too few
+//! directories are registered, others count too, because the entry that registers them needs a
+//! majority.
 
 use super::chores::Chore;
 use super::links::Link;
@@ -136,7 +137,7 @@ impl<D: Disk> Member<D> {
         self.standing.registering = Some(number);
     }
 
-    /// Stops this member if others refuse its folder and it has no contact with the group.
+    /// Stops this member if others refuse its directory and it has no contact with the group.
     pub(super) fn stop_if_refused(&mut self) {
         let Some(why) = self.standing.refusal(self.clock.elapsed) else { return };
         if self.raft.is_alone() || self.in_touch() {
@@ -283,8 +284,8 @@ impl<D: Disk> Member<D> {
             })
     }
 
-    /// Whether an acknowledgement may count. It must come from the registered folder; while too few
-    /// folders are registered, others count too.
+    /// Whether an acknowledgement may count. It must come from the registered directory; while too
+    /// few directories are registered, others count too.
     pub(super) fn may_count(&self, from: MemberId) -> bool {
         let (Some(link), Some(lead)) = (self.links.connected.get(&from), &self.lead) else { return false };
         if self.config.sabotage == Some(Sabotage::ForgetStorage) {

@@ -42,8 +42,8 @@
 //! | `snapshots`, `sender`, `fetch` | snapshots: writing, sending and fetching them |
 //! | `chores`, `alarms` | periodic work, and problems to report |
 //!
-//! `folder.rs` opens the data folder. `leading.rs` is what a leader does, `hello.rs` decides who
-//! may connect, and `membership.rs` who is a member.
+//! `directory.rs` opens the data directory. `leading.rs` is what a leader does, `hello.rs` decides
+//! who may connect, and `membership.rs` who is a member.
 
 use crate::clock::{Clock, Millis};
 use crate::config::{Config, Sabotage};
@@ -61,7 +61,7 @@ use crate::snapshot;
 use crate::store::{Offer, Store};
 use chores::{Chore, Chores};
 use consensus::Consensus;
-use folder::Folder;
+use directory::Directory;
 use following::{EarlyVote, Following};
 use guard::{Checker, DecodedEntries, Discard, Inbox};
 use leading::Lead;
@@ -82,7 +82,7 @@ use tenure_machine::{
 
 mod chores;
 mod consensus;
-mod folder;
+mod directory;
 mod following;
 mod guard;
 mod hello;
@@ -171,13 +171,14 @@ pub struct Member<D: Disk> {
 }
 
 impl<D: Disk> Member<D> {
-    /// Opens the data folder, or creates it, and applies everything that the log says is committed.
+    /// Opens the data directory, or creates it, and applies everything that the log says is
+    /// committed.
     pub fn open(mut disk: D, config: Config, now: Millis) -> Result<Self, OpenError> {
         config.check().map_err(|why| OpenError::Config { why })?;
-        let mut folder = Folder::open(&mut disk, &config)?;
-        let log_end_at_start = folder.recovered.last().0;
-        let applied = folder.replay(&*config.watch)?;
-        let Folder { identity, left_out, log, recovered, mut machine, snapshots, newest, alarms } = folder;
+        let mut directory = Directory::open(&mut disk, &config)?;
+        let log_end_at_start = directory.recovered.last().0;
+        let applied = directory.replay(&*config.watch)?;
+        let Directory { identity, left_out, log, recovered, mut machine, snapshots, newest, alarms } = directory;
         machine.set_memory_limits(config.memory);
         let mut store = Store::new(recovered, newest);
         // Recovered entries share the large pieces in which the log was read.
@@ -1219,7 +1220,9 @@ pub fn join_digest(secret: &[u8; 16]) -> [u8; 32] {
 }
 
 fn removed(name: &str) -> String {
-    format!("member `{name}` was removed from the cluster; to rejoin, it needs an empty folder and `tenure member add`")
+    format!(
+        "member `{name}` was removed from the cluster; to rejoin, it needs an empty directory and `tenure member add`"
+    )
 }
 
 /// Spreads the bits of a number.

@@ -107,8 +107,8 @@ impl Story {
 
 #[test]
 fn scripts() {
-    let folder = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
-    let mut names: Vec<_> = std::fs::read_dir(folder).unwrap().map(|f| f.unwrap().path()).collect();
+    let directory = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("scripts");
+    let mut names: Vec<_> = std::fs::read_dir(directory).unwrap().map(|f| f.unwrap().path()).collect();
     names.sort();
     assert!(!names.is_empty());
     for path in names {

@@ -1,14 +1,14 @@
-//! How the group sees this member: whether it accepts the data folder, and the address that its
+//! How the group sees this member: whether it accepts the data directory, and the address that its
 //! table has.
 //!
 //! # The number of a start
 //!
-//! A folder is identified by the number of its last start, which only rises. So an older copy is
+//! A directory is identified by the number of its last start, which only rises. So an older copy is
 //! detected: its next start has a number that was seen before. The low bits of the number are
 //! random for each start, because the copy may reach the same count.
 //!
-//! A start that was refused is written down, and the next ones keep its number until the folder is
-//! accepted again. Otherwise an older copy could pass for a newer one after enough starts.
+//! A start that was refused is written down, and the next ones keep its number until the directory
+//! is accepted again. Otherwise an older copy could pass for a newer one after enough starts.
 //!
 //! # Refusals
 //!
@@ -37,7 +37,7 @@ pub(super) struct Standing {
     pub(super) boots: u64,
     /// An earlier start was refused, and this one has its number.
     is_turned_away: bool,
-    /// Why this folder can no longer be a member.
+    /// Why this directory can no longer be a member.
     pub(super) expelled: Option<String>,
     /// Which members refused it lately, when, and why.
     pub(super) refusals: BTreeMap<MemberId, (u64, String)>,
@@ -48,7 +48,7 @@ pub(super) struct Standing {
 }
 
 impl Standing {
-    /// `life` rises with each opening of the folder; `boot` is random for each.
+    /// `life` rises with each opening of the directory; `boot` is random for each.
     pub(super) fn new(life: u64, boot: u64, turned_away: Option<u64>) -> Self {
         Self {
             boots: turned_away.unwrap_or(life << BOOT_BITS | boot & ((1 << BOOT_BITS) - 1)),
@@ -71,7 +71,7 @@ impl Standing {
         Some(why)
     }
 
-    /// Why another member lately refused this folder.
+    /// Why another member lately refused this directory.
     pub(super) fn refusal(&mut self, now: u64) -> Option<String> {
         self.refusals.retain(|_, (at, _)| now < *at + REFUSED_MS);
         self.refusals.values().next().map(|(_, why)| why.clone())
@@ -86,8 +86,8 @@ impl Standing {
         }
         self.registering = None;
         if result.is_ok() && self.is_turned_away {
-            // The folder is accepted after all. This start keeps its number, and the next one gets
-            // its own.
+            // The directory is accepted after all. This start keeps its number, and the next one
+            // gets its own.
             let _ = disk.remove(identity::TURNED_AWAY);
         }
         // A removed member stops only when the configuration no longer contains it: until then its

@@ -10,7 +10,7 @@ use tenure_machine::{
     Space, Span, Wait, v1,
 };
 
-/// A member, its folder, its clock, and a worker for its jobs.
+/// A member, its directory, its clock, and a worker for its jobs.
 pub(super) struct Rig {
     pub(super) disk: MemoryDisk,
     pub(super) member: Member<MemoryDisk>,
@@ -153,7 +153,7 @@ impl Rig {
         self.disk.names().into_iter().rfind(|n| n.starts_with("log-")).unwrap()
     }
 
-    /// The folder after a crash of the machine.
+    /// The directory after a crash of the machine.
     pub(super) fn crash(&self) -> MemoryDisk {
         let disk = self.disk.copy();
         disk.crash();
@@ -424,7 +424,8 @@ fn a_damaged_snapshot_is_told_and_the_older_one_serves() {
     let error = Member::open(disk, small(3), Millis(0)).err().unwrap();
     assert!(matches!(&error, OpenError::Damaged { file, offset: 55.., .. } if *file == newest), "{error}");
     let text = error.to_string();
-    for part in [&newest, "no older snapshot is whole", "log-", "the log begins at entry", "the folder was not changed"]
+    for part in
+        [&newest, "no older snapshot is whole", "log-", "the log begins at entry", "the directory was not changed"]
     {
         assert!(text.contains(part), "{part}: {text}");
     }
@@ -461,30 +462,33 @@ fn a_missing_segment_is_damage() {
         let names = disk.names();
         let error = Member::open(disk.clone(), small(2), Millis(0)).err().unwrap();
         assert!(matches!(error, OpenError::Damaged { .. }), "{error}");
-        assert_eq!(disk.names(), names, "a refused folder is not changed");
+        assert_eq!(disk.names(), names, "a refused directory is not changed");
     }
 }
 
 #[test]
-fn folders_of_others_are_refused_by_name() {
+fn directories_of_others_are_refused_by_name() {
     let rig = Rig::new(config(1));
     let open = |config| Member::open(rig.disk.copy(), config, Millis(0)).err().unwrap().to_string();
     let other = open(Config { cluster_token: "blue".to_owned(), ..config(2) });
-    assert_eq!(other, "the data folder belongs to the cluster `tenure`, this member was started for `blue`");
+    assert_eq!(other, "the data directory belongs to the cluster `tenure`, this member was started for `blue`");
     let other = open(Config { member: MemberId(4), ..config(2) });
-    assert_eq!(other, "the data folder belongs to member `n0` (1), this one was started as `n0` (4)");
+    assert_eq!(other, "the data directory belongs to member `n0` (1), this one was started as `n0` (4)");
 
     let mut strange = MemoryDisk::new();
     strange.create("db", 10).unwrap();
     let error = Member::open(strange, config(1), Millis(0)).err().unwrap().to_string();
-    assert_eq!(error, "the data folder is of another format: db: the identity file is missing; choose an empty folder");
+    assert_eq!(
+        error,
+        "the data directory is of another format: db: the identity file is missing; choose an empty directory"
+    );
 
     let mut lost = rig.disk.copy();
     lost.remove("identity").unwrap();
     let error = Member::open(lost, config(1), Millis(0)).err().unwrap().to_string();
     assert!(error.ends_with("it holds entries, but the identity file is missing"), "{error}");
 
-    // A segment of another folder replaces ours.
+    // A segment of another directory replaces ours.
     let mut random = [1; 32];
     random[0] = 2;
     let other = Rig::new(Config { random, ..config(1) });
@@ -492,7 +496,7 @@ fn folders_of_others_are_refused_by_name() {
     let foreign = other.disk.edit(&other.newest_segment(), |d| d.clone()).unwrap();
     mixed.edit(&rig.newest_segment(), |d| *d = foreign);
     let error = Member::open(mixed, config(1), Millis(0)).err().unwrap().to_string();
-    assert!(error.ends_with("it belongs to the folder of another member"), "{error}");
+    assert!(error.ends_with("it belongs to the directory of another member"), "{error}");
 }
 
 #[test]

@@ -473,8 +473,8 @@ mod tests {
 
     #[test]
     fn changed_keys_are_taken_and_wrong_ones_are_not() {
-        let folder = tempfile::tempdir().unwrap();
-        let key = folder.path().join("key.pem");
+        let directory = tempfile::tempdir().unwrap();
+        let key = directory.path().join("key.pem");
         let put = |name: &str| std::fs::write(&key, std::fs::read(format!("{KEYS}/{name}")).unwrap()).unwrap();
         put("ed-public.pem");
         let checks = jwt(&format!("pub-key={},sign-method=EdDSA", key.display())).unwrap();

@@ -168,8 +168,8 @@ mod tests {
 
     #[test]
     fn a_backup_is_not_enough_to_make_a_token() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cluster-secret");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cluster-secret");
         let [old, new] = [7, 8].map(|byte| ClusterSecret::for_tests([byte; 32]).to_text());
         let tls_with = |secrets: &str| {
             std::fs::write(&file, secrets).unwrap();

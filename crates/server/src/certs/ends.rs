@@ -73,8 +73,8 @@ mod tests {
 
     #[test]
     fn an_end_is_known_two_weeks_before() {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cert");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cert");
         let mut params = CertificateParams::default();
         params.not_after = date_time_ymd(2030, 1, 1);
         let certificate = params.self_signed(&KeyPair::generate().unwrap()).unwrap();
@@ -83,6 +83,6 @@ mod tests {
         assert_eq!(End::of(&file, at - SOON - 1), None);
         assert_eq!(End::of(&file, at - SOON + 1), Some(End { at, has_come: false }));
         assert_eq!(End::of(&file, at + 1), Some(End { at, has_come: true }));
-        assert_eq!(End::of(folder.path(), at + 1), None);
+        assert_eq!(End::of(directory.path(), at + 1), None);
     }
 }

@@ -300,8 +300,8 @@ mod tests {
     #[test]
     fn a_certificate_says_whose_it_is_and_what_for() {
         let certs = Certs::new(&ClusterSecret::for_tests([7; 32]).to_text()).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("cert");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("cert");
         let read = |files: CertFiles| {
             std::fs::write(&file, files.cert).unwrap();
             Facts::read(&file).unwrap().remove(0)
@@ -333,8 +333,8 @@ mod tests {
     #[test]
     fn a_revocation_list_grows_and_knows_its_issuer() {
         let certs = Certs::new(&ClusterSecret::for_tests([7; 32]).to_text()).unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let (list, cert) = (folder.path().join("list"), folder.path().join("cert"));
+        let directory = tempfile::tempdir().unwrap();
+        let (list, cert) = (directory.path().join("list"), directory.path().join("cert"));
         let mut all = Vec::new();
         for name in ["a", "b", "c"] {
             std::fs::write(&cert, certs.client(name, Duration::from_secs(60)).unwrap().cert).unwrap();

@@ -2,10 +2,10 @@
 //! the process.
 //!
 //! Every member applies every entry, and again after each start. An entry that ends the process
-//! would end it at every start. So the file `applying` in the data folder names the entry that was
-//! being applied when the process ended. A panic writes it there. A process that is killed for its
-//! use of memory has no time for that. So if a start dies while it replays the log, the next one
-//! writes down each entry before it applies it.
+//! would end it at every start. So the file `applying` in the data directory names the entry that
+//! was being applied when the process ended. A panic writes it there. A process that is killed for
+//! its use of memory has no time for that. So if a start dies while it replays the log, the next
+//! one writes down each entry before it applies it.
 //!
 //! After a panic, or after two starts in a row that died at the same entry, the next start refuses
 //! to run, names the entry and says what to do. Another release tries the entry again, and so does
@@ -24,7 +24,7 @@ use std::time::{Duration, Instant};
 
 use tenure_replica::{ApplyWatch, LogEntry, LogFound, OpenError};
 
-use crate::core::disk_fs::{FolderError, FsDisk};
+use crate::core::disk_fs::{DirectoryError, FsDisk};
 use crate::metrics::{DurationHistogram, HistogramFigures};
 
 const FILE: &str = "applying";
@@ -90,19 +90,19 @@ fn one_line(text: &str) -> String {
 /// A start that would end like the one before.
 #[derive(Debug, thiserror::Error)]
 #[error(
-    "entry {index} of the log cannot be applied: {why}; `tenure log show {index} --data-dir {folder}` shows it, \
-     `tenure log skip {index} --data-dir {folder}` leaves it out"
+    "entry {index} of the log cannot be applied: {why}; `tenure log show {index} --data-dir {directory}` shows it, \
+     `tenure log skip {index} --data-dir {directory}` leaves it out"
 )]
 pub struct Stuck {
     pub index: u64,
     pub why: String,
-    pub folder: String,
+    pub directory: String,
 }
 
 /// Observes how one member applies its entries.
 #[derive(Debug)]
 pub(crate) struct Applying {
-    /// A plain file, because a clone of the disk would keep the folder locked.
+    /// A plain file, because a clone of the disk would keep the directory locked.
     file: OnceLock<Arc<File>>,
     /// The entry that the previous process ended with.
     before: Tried,
@@ -127,14 +127,14 @@ thread_local! {
 
 impl Applying {
     /// Checks how the previous process ended. Fails if this one would end in the same way. Writes
-    /// nothing yet, because the folder may belong to another program.
-    pub(crate) fn begin(disk: &FsDisk, folder: &Path) -> Result<Arc<Self>, Stuck> {
+    /// nothing yet, because the directory may belong to another program.
+    pub(crate) fn begin(disk: &FsDisk, directory: &Path) -> Result<Arc<Self>, Stuck> {
         let mut before = read(disk).unwrap_or_default();
         before.deaths += u64::from(before.index > 0);
         let is_left_out = || tenure_replica::is_left_out(&mut disk.clone(), before.index).unwrap_or(false);
         if before.index > 0 && before.is_hopeless() && !is_left_out() {
-            let folder = folder.display().to_string();
-            return Err(Stuck { index: before.index, why: before.reason(), folder });
+            let directory = directory.display().to_string();
+            return Err(Stuck { index: before.index, why: before.reason(), directory });
         }
         let applying = Arc::new(Self {
             file: OnceLock::new(),
@@ -151,7 +151,7 @@ impl Applying {
         Ok(applying)
     }
 
-    /// Starts to write the file. Call this once the folder is known to belong to a member.
+    /// Starts to write the file. Call this once the directory is known to belong to a member.
     pub(crate) fn keep_notes(&self, disk: &FsDisk) {
         // Without the file, the next start just tries the entry again.
         if let Ok(file) = disk.note_file(FILE) {
@@ -212,7 +212,7 @@ impl ApplyWatch for Applying {
     }
 }
 
-/// The bytes that a test has written into the folder. A release does not read them.
+/// The bytes that a test has written into the directory. A release does not read them.
 fn poison(disk: &FsDisk) -> Option<Vec<u8>> {
     if !cfg!(debug_assertions) {
         return None;
@@ -242,15 +242,15 @@ fn read(disk: &FsDisk) -> Option<Tried> {
     Tried::decode(std::str::from_utf8(&read_file(disk, FILE)?).ok()?)
 }
 
-/// Why the log of a folder could not be read or changed.
+/// Why the log of a directory could not be read or changed.
 #[derive(Debug, thiserror::Error)]
 pub enum LogError {
     #[error(transparent)]
-    Folder(#[from] FolderError),
+    Directory(#[from] DirectoryError),
     #[error("{0}")]
     Open(#[from] OpenError),
-    #[error("the data folder {0} does not exist")]
-    NoFolder(String),
+    #[error("the data directory {0} does not exist")]
+    NoDirectory(String),
 }
 
 /// The log of a member that is stopped.
@@ -259,13 +259,13 @@ pub struct StoppedLog {
 }
 
 impl StoppedLog {
-    /// Fails while a member uses the folder.
-    pub fn open(folder: &Path) -> Result<Self, LogError> {
-        // `FsDisk::open` would create the folder.
-        if !folder.is_dir() {
-            return Err(LogError::NoFolder(folder.display().to_string()));
+    /// Fails while a member uses the directory.
+    pub fn open(directory: &Path) -> Result<Self, LogError> {
+        // `FsDisk::open` would create the directory.
+        if !directory.is_dir() {
+            return Err(LogError::NoDirectory(directory.display().to_string()));
         }
-        Ok(Self { disk: FsDisk::open(folder, true)? })
+        Ok(Self { disk: FsDisk::open(directory, true)? })
     }
 
     pub fn entry(&mut self, index: u64) -> Result<LogFound, LogError> {
@@ -299,55 +299,55 @@ impl StoppedLog {
 mod tests {
     use super::*;
 
-    fn begin(disk: &FsDisk, folder: &Path) -> Result<Arc<Applying>, Stuck> {
-        let applying = Applying::begin(disk, folder)?;
+    fn begin(disk: &FsDisk, directory: &Path) -> Result<Arc<Applying>, Stuck> {
+        let applying = Applying::begin(disk, directory)?;
         applying.keep_notes(disk);
         Ok(applying)
     }
 
     #[test]
     fn an_entry_that_two_starts_ended_with_is_refused() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FsDisk::open(folder.path(), true).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let disk = FsDisk::open(directory.path(), true).unwrap();
         // The first start does not write down its entries.
         for _ in 0..3 {
-            let applying = begin(&disk, folder.path()).unwrap();
+            let applying = begin(&disk, directory.path()).unwrap();
             applying.begins(811, true, b"");
             applying.ends(811);
             applying.begins(812, true, b"");
             // The process dies here.
             CURRENT.set(None);
         }
-        let stuck = begin(&disk, folder.path()).unwrap_err();
+        let stuck = begin(&disk, directory.path()).unwrap_err();
         assert_eq!(stuck.index, 812);
         assert!(stuck.to_string().contains("`tenure log skip 812 --data-dir "), "{stuck}");
         let mut log = StoppedLog { disk: disk.clone() };
         log.retry().unwrap();
-        begin(&disk, folder.path()).unwrap();
+        begin(&disk, directory.path()).unwrap();
         // The count starts again after a death at another entry, and after a successful start.
         for index in [5, 6, 5, 6] {
-            let applying = begin(&disk, folder.path()).unwrap();
+            let applying = begin(&disk, directory.path()).unwrap();
             applying.begins(index, true, b"");
         }
         CURRENT.set(None);
-        begin(&disk, folder.path()).unwrap().rests();
+        begin(&disk, directory.path()).unwrap().rests();
         assert_eq!(log.tried(), None);
     }
 
     #[test]
     fn a_panic_names_its_entry_and_the_reason() {
-        let folder = tempfile::tempdir().unwrap();
-        let disk = FsDisk::open(folder.path(), true).unwrap();
-        let applying = begin(&disk, folder.path()).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let disk = FsDisk::open(directory.path(), true).unwrap();
+        let applying = begin(&disk, directory.path()).unwrap();
         let watched = applying.clone();
         let thread = std::thread::spawn(move || {
             watched.begins(9, false, b"");
             panic!("one rule\nis broken");
         });
         thread.join().unwrap_err();
-        let stuck = begin(&disk, folder.path()).unwrap_err();
+        let stuck = begin(&disk, directory.path()).unwrap_err();
         assert!(stuck.index == 9 && stuck.why.ends_with("one rule is broken"), "{stuck}");
         tenure_replica::leave_out(&mut disk.clone(), 9, 1).unwrap();
-        begin(&disk, folder.path()).unwrap();
+        begin(&disk, directory.path()).unwrap();
     }
 }

@@ -49,7 +49,7 @@ impl Who {
     pub(crate) fn proved(&self) -> Option<(Option<&str>, &'static str)> {
         match self {
             Self::Anonymous => None,
-            Self::Member => Some((None, "data folder")),
+            Self::Member => Some((None, "data directory")),
             Self::User(named) => Some((Some(&named.name), named.means)),
         }
     }

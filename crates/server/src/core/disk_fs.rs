@@ -1,11 +1,11 @@
-//! The data folder of a member, on a real file system.
+//! The data directory of a member, on a real file system.
 //!
-//! - Only one process can open the folder. The lock is on the folder itself, so it cannot be
+//! - Only one process can open the directory. The lock is on the directory itself, so it cannot be
 //!   bypassed by removing a file, and it ends with the process.
-//! - Only the owner of the folder can read what is in it.
-//! - If the folder is removed or another one takes its name, the member writes nothing more and
+//! - Only the owner of the directory can read what is in it.
+//! - If the directory is removed or another one takes its name, the member writes nothing more and
 //!   stops, because everything that it acknowledges would be lost. Files are opened relative to the
-//!   open folder and not by path, so another folder is never touched.
+//!   open directory and not by path, so another directory is never touched.
 //! - If others fill the disk, a member that was started before can still start, read and delete.
 //!   The file `room` reserves space for that.
 //! - Clones share their open files. So when the worker renames or removes a file, the driver does
@@ -46,20 +46,20 @@ const ROOM_STEP_BYTES: u64 = 1 << 20;
 /// or more, a write of 400 bytes with its sync took 15 to 30 us longer (Linux 6.18, ext4).
 const STEP_BYTES: usize = 16 << 10;
 
-/// Why a folder cannot be used.
+/// Why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
-pub enum FolderError {
-    #[error("the data folder {} is in use by another process", .0.display())]
+pub enum DirectoryError {
+    #[error("the data directory {} is in use by another process", .0.display())]
     Locked(PathBuf),
-    #[error("the data folder {} cannot be created: {}", .0.display(), .1)]
+    #[error("the data directory {} cannot be created: {}", .0.display(), .1)]
     Make(PathBuf, io::Error),
-    #[error("the data folder {} cannot be read and written: {}", .0.display(), .1)]
+    #[error("the data directory {} cannot be read and written: {}", .0.display(), .1)]
     Access(PathBuf, io::Error),
-    #[error("the data folder {} contains the data of an etcd server", .0.display())]
+    #[error("the data directory {} contains the data of an etcd server", .0.display())]
     OfEtcd(PathBuf),
 }
 
-/// The locked folder. Clones share it, and the lock is released with the last one.
+/// The locked directory. Clones share it, and the lock is released with the last one.
 #[derive(Clone, Debug)]
 pub(crate) struct FsDisk {
     shared: Arc<Shared>,
@@ -71,38 +71,38 @@ pub(crate) struct FsDisk {
 struct Shared {
     path: PathBuf,
     /// Also holds the lock.
-    folder: File,
+    directory: File,
     fsync: bool,
     files: Mutex<BTreeMap<String, Arc<File>>>,
     syncs: Arc<DurationHistogram>,
-    /// The path now leads to another folder, or to none.
+    /// The path now leads to another directory, or to none.
     is_gone: AtomicBool,
     /// The size of the file `room`.
     room: Mutex<u64>,
 }
 
 impl FsDisk {
-    /// Opens and locks the folder, and creates it if it does not exist. Changes nothing in it.
-    pub(crate) fn open(path: &Path, fsync: bool) -> Result<Self, FolderError> {
+    /// Opens and locks the directory, and creates it if it does not exist. Changes nothing in it.
+    pub(crate) fn open(path: &Path, fsync: bool) -> Result<Self, DirectoryError> {
         DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(path)
-            .map_err(|error| FolderError::Make(path.to_owned(), error))?;
-        let access = |error| FolderError::Access(path.to_owned(), error);
-        let folder = File::open(path).map_err(access)?;
-        match rustix::fs::flock(&folder, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
+            .map_err(|error| DirectoryError::Make(path.to_owned(), error))?;
+        let access = |error| DirectoryError::Access(path.to_owned(), error);
+        let directory = File::open(path).map_err(access)?;
+        match rustix::fs::flock(&directory, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {}
-            Err(rustix::io::Errno::WOULDBLOCK) => return Err(FolderError::Locked(path.to_owned())),
+            Err(rustix::io::Errno::WOULDBLOCK) => return Err(DirectoryError::Locked(path.to_owned())),
             Err(error) => return Err(access(error.into())),
         }
         let rights = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
-        rustix::fs::accessat(&folder, ".", rights, AtFlags::empty()).map_err(|error| access(error.into()))?;
+        rustix::fs::accessat(&directory, ".", rights, AtFlags::empty()).map_err(|error| access(error.into()))?;
         let mut disk = Self {
             uses_room: true,
             shared: Arc::new(Shared {
                 path: path.to_owned(),
-                folder,
+                directory,
                 fsync,
                 files: Mutex::default(),
                 syncs: Arc::new(DurationHistogram::new(SYNC_BOUNDS)),
@@ -112,17 +112,17 @@ impl FsDisk {
         };
         // A new member would start empty here, and clients of the etcd server would believe it.
         if path.join("member/snap").is_dir() && disk.list().map_err(access)?.is_empty() {
-            return Err(FolderError::OfEtcd(path.to_owned()));
+            return Err(DirectoryError::OfEtcd(path.to_owned()));
         }
-        // A new folder does not have the file.
+        // A new directory does not have the file.
         let room = disk.open_file(ROOM_FILE, OFlags::RDWR).and_then(|file| file.metadata());
         *disk.room() = room.map_or(0, |room| room.len());
         Ok(disk)
     }
 
-    /// Takes the rights of other users away from an existing folder and the member's files in it:
-    /// they contain every value that clients store. Call this once the folder is known to belong to
-    /// a member.
+    /// Takes the rights of other users away from an existing directory and the member's files in
+    /// it: they contain every value that clients store. Call this once the directory is known to
+    /// belong to a member.
     pub(crate) fn keep_private(&self) {
         self.keep_room(OFlags::CREATE);
         let path = self.shared.path.display();
@@ -130,28 +130,28 @@ impl FsDisk {
         match tightened {
             Ok(None) => {}
             Ok(Some(mode)) => {
-                tracing::warn!("others could read the data folder {path} (mode {mode:o}); now only its owner can");
+                tracing::warn!("others could read the data directory {path} (mode {mode:o}); now only its owner can");
             }
             Err(why) => tracing::warn!(
-                "other users may be able to read the data folder {path}: {why}; use a folder that only this user can read (chmod 700)"
+                "other users may be able to read the data directory {path}: {why}; use a directory that only this user can read (chmod 700)"
             ),
         }
     }
 
-    /// Returns the old mode of the folder or one of its files, if other users had rights.
+    /// Returns the old mode of the directory or one of its files, if other users had rights.
     fn tighten(&self) -> io::Result<Option<u32>> {
         const OTHERS: u32 = 0o077;
-        let folder = &self.shared.path;
-        let entries = std::fs::read_dir(folder)?.collect::<io::Result<Vec<_>>>()?;
+        let directory = &self.shared.path;
+        let entries = std::fs::read_dir(directory)?.collect::<io::Result<Vec<_>>>()?;
         let is_file = |entry: &std::fs::DirEntry| entry.file_type().is_ok_and(|kind| kind.is_file());
         if let Some(other) = entries.iter().find(|entry| !is_file(entry) && entry.file_name() != "lost+found") {
-            // This may be a folder of the system, named by mistake. It must stay open to all.
+            // This may be a directory of the system, named by mistake. It must stay open to all.
             let why = format!("it contains `{}`, which does not belong to the member", other.file_name().display());
             return Err(io::Error::other(why));
         }
         let mut had = None;
         let files = entries.iter().filter(|entry| is_file(entry)).map(|entry| (entry.path(), 0o600));
-        for (path, rights) in files.chain([(folder.clone(), 0o700)]) {
+        for (path, rights) in files.chain([(directory.clone(), 0o700)]) {
             let mode = std::fs::metadata(&path)?.permissions().mode();
             if mode & OTHERS != 0 {
                 std::fs::set_permissions(path, Permissions::from_mode(mode & rights))?;
@@ -183,24 +183,24 @@ impl FsDisk {
 
     fn open_file(&self, name: &str, flags: OFlags) -> io::Result<File> {
         let mode = Mode::RUSR | Mode::WUSR;
-        Ok(rustix::fs::openat(&self.shared.folder, name, flags | OFlags::CLOEXEC, mode)?.into())
+        Ok(rustix::fs::openat(&self.shared.directory, name, flags | OFlags::CLOEXEC, mode)?.into())
     }
 
-    /// Fails once the folder was removed or replaced.
-    fn check_folder(&self) -> io::Result<()> {
+    /// Fails once the directory was removed or replaced.
+    fn check_directory(&self) -> io::Result<()> {
         if self.shared.is_gone.load(Ordering::Relaxed) {
             let path = self.shared.path.display();
             return Err(io::Error::new(
                 io::ErrorKind::NotFound,
-                format!("the data folder {path} was removed or replaced"),
+                format!("the data directory {path} was removed or replaced"),
             ));
         }
         Ok(())
     }
 
-    /// Checks whether the path still leads to this folder.
+    /// Checks whether the path still leads to this directory.
     fn check_path(&self) {
-        let is_other = |there: io::Result<std::fs::Metadata>| match (there, self.shared.folder.metadata()) {
+        let is_other = |there: io::Result<std::fs::Metadata>| match (there, self.shared.directory.metadata()) {
             (Ok(there), Ok(own)) => (there.dev(), there.ino()) != (own.dev(), own.ino()),
             (Err(error), _) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
             _ => false,
@@ -218,7 +218,7 @@ impl FsDisk {
     /// Reserves space for later, if there is plenty now. The blocks are allocated, but not written.
     fn keep_room(&self, make: OFlags) {
         let mut room = self.room();
-        if *room >= ROOM_BYTES || free_bytes(&self.shared.folder).is_ok_and(|free| free < 2 * ROOM_BYTES) {
+        if *room >= ROOM_BYTES || free_bytes(&self.shared.directory).is_ok_and(|free| free < 2 * ROOM_BYTES) {
             return;
         }
         let kept = self
@@ -273,12 +273,12 @@ impl FsDisk {
 impl Disk for FsDisk {
     fn list(&mut self) -> io::Result<Vec<String>> {
         let mut names = Vec::new();
-        for entry in rustix::fs::Dir::read_from(&self.shared.folder)? {
+        for entry in rustix::fs::Dir::read_from(&self.shared.directory)? {
             let entry = entry?;
             let Ok(name) = entry.file_name().to_str() else { continue };
             let kind = match entry.file_type() {
                 FileType::Unknown => {
-                    let found = rustix::fs::statat(&self.shared.folder, name, AtFlags::SYMLINK_NOFOLLOW)?;
+                    let found = rustix::fs::statat(&self.shared.directory, name, AtFlags::SYMLINK_NOFOLLOW)?;
                     FileType::from_raw_mode(found.st_mode)
                 }
                 kind => kind,
@@ -301,7 +301,7 @@ impl Disk for FsDisk {
     }
 
     fn create(&mut self, name: &str, zeros: u64) -> io::Result<()> {
-        self.check_folder()?;
+        self.check_directory()?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
         let file = self.with_room(0, || self.open_file(name, flags))?;
         // Write the zeros instead of allocating blocks: those would cost a journal commit at their
@@ -315,7 +315,7 @@ impl Disk for FsDisk {
     }
 
     fn write(&mut self, name: &str, offset: u64, data: &[u8]) -> io::Result<()> {
-        self.check_folder()?;
+        self.check_directory()?;
         self.write_in_steps(&*self.file(name)?, offset, data)
     }
 
@@ -331,8 +331,8 @@ impl Disk for FsDisk {
 
     fn rename(&mut self, from: &str, to: &str) -> io::Result<()> {
         let mut files = self.files();
-        let folder = &self.shared.folder;
-        self.with_room(0, || Ok(rustix::fs::renameat(folder, from, folder, to)?))?;
+        let directory = &self.shared.directory;
+        self.with_room(0, || Ok(rustix::fs::renameat(directory, from, directory, to)?))?;
         files.remove(to);
         if let Some(file) = files.remove(from) {
             files.insert(to.to_owned(), file);
@@ -343,19 +343,19 @@ impl Disk for FsDisk {
     fn remove(&mut self, name: &str) -> io::Result<()> {
         let mut files = self.files();
         files.remove(name);
-        Ok(rustix::fs::unlinkat(&self.shared.folder, name, AtFlags::empty())?)
+        Ok(rustix::fs::unlinkat(&self.shared.directory, name, AtFlags::empty())?)
     }
 
-    fn sync_folder(&mut self) -> io::Result<()> {
-        if self.shared.fsync { self.shared.folder.sync_all() } else { Ok(()) }
+    fn sync_directory(&mut self) -> io::Result<()> {
+        if self.shared.fsync { self.shared.directory.sync_all() } else { Ok(()) }
     }
 
     /// Called about once a second.
     fn free_bytes(&mut self) -> io::Result<u64> {
         self.check_path();
-        // Do not create the file here: the folder may turn out to belong to another program.
+        // Do not create the file here: the directory may turn out to belong to another program.
         self.keep_room(OFlags::empty());
-        free_bytes(&self.shared.folder)
+        free_bytes(&self.shared.directory)
     }
 
     fn kept_bytes(&mut self) -> u64 {
@@ -363,8 +363,8 @@ impl Disk for FsDisk {
     }
 }
 
-fn free_bytes(folder: &File) -> io::Result<u64> {
-    let stat = rustix::fs::fstatvfs(folder)?;
+fn free_bytes(directory: &File) -> io::Result<u64> {
+    let stat = rustix::fs::fstatvfs(directory)?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
@@ -390,15 +390,15 @@ mod tests {
 
     #[test]
     fn files_keep_their_bytes_under_new_names() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut disk = FsDisk::open(folder.path(), true).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let mut disk = FsDisk::open(directory.path(), true).unwrap();
         let mut worker = disk.clone();
         disk.create("a", 8).unwrap();
         disk.write("a", 2, b"hi").unwrap();
         worker.rename("a", "b").unwrap();
         disk.write("b", 6, b"more").unwrap();
         disk.sync("b").unwrap();
-        disk.sync_folder().unwrap();
+        disk.sync_directory().unwrap();
         assert_eq!(worker.read("b", 0, 100).unwrap(), b"\0\0hi\0\0more");
         assert_eq!(disk.len("b").unwrap(), 10);
         assert!(disk.read("a", 0, 1).is_err());
@@ -410,11 +410,11 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_its_owners_alone() {
-        let folder = tempfile::tempdir().unwrap();
+    fn a_directory_is_its_owners_alone() {
+        let directory = tempfile::tempdir().unwrap();
         let rights = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         let set = |path: &Path, mode| std::fs::set_permissions(path, Permissions::from_mode(mode)).unwrap();
-        let path = folder.path().join("new/data");
+        let path = directory.path().join("new/data");
         let mut disk = FsDisk::open(&path, true).unwrap();
         disk.create("a", 8).unwrap();
         assert_eq!((rights(&path), rights(&path.join("a"))), (0o700, 0o600));
@@ -422,7 +422,7 @@ mod tests {
         set(&path.join("a"), 0o644);
         disk.keep_private();
         assert_eq!((rights(&path), rights(&path.join("a"))), (0o700, 0o600));
-        // A folder of the system, named by mistake.
+        // A directory of the system, named by mistake.
         std::fs::create_dir(path.join("lib")).unwrap();
         set(&path, 0o755);
         disk.keep_private();
@@ -430,24 +430,24 @@ mod tests {
     }
 
     #[test]
-    fn a_folder_is_used_once() {
-        let folder = tempfile::tempdir().unwrap();
-        let first = FsDisk::open(folder.path(), true).unwrap();
-        for file in std::fs::read_dir(folder.path()).unwrap() {
+    fn a_directory_is_used_once() {
+        let directory = tempfile::tempdir().unwrap();
+        let first = FsDisk::open(directory.path(), true).unwrap();
+        for file in std::fs::read_dir(directory.path()).unwrap() {
             std::fs::remove_file(file.unwrap().path()).unwrap();
         }
-        assert!(matches!(FsDisk::open(folder.path(), true), Err(FolderError::Locked(_))));
+        assert!(matches!(FsDisk::open(directory.path(), true), Err(DirectoryError::Locked(_))));
         drop(first);
-        FsDisk::open(folder.path(), true).unwrap();
+        FsDisk::open(directory.path(), true).unwrap();
     }
 
     #[test]
-    fn another_folder_of_the_same_name_is_not_touched() {
-        let folder = tempfile::tempdir().unwrap();
-        let path = folder.path().join("data");
+    fn another_directory_of_the_same_name_is_not_touched() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("data");
         let mut disk = FsDisk::open(&path, true).unwrap();
         disk.create("a", 8).unwrap();
-        std::fs::rename(&path, folder.path().join("moved")).unwrap();
+        std::fs::rename(&path, directory.path().join("moved")).unwrap();
         std::fs::create_dir(&path).unwrap();
         std::fs::write(path.join("a"), "another's").unwrap();
         disk.free_bytes().unwrap();
@@ -461,8 +461,8 @@ mod tests {
     /// A full disk is simulated here.
     #[test]
     fn kept_room_is_given_in_steps() {
-        let folder = tempfile::tempdir().unwrap();
-        let mut disk = FsDisk::open(folder.path(), true).unwrap();
+        let directory = tempfile::tempdir().unwrap();
+        let mut disk = FsDisk::open(directory.path(), true).unwrap();
         disk.keep_private();
         assert_eq!(*disk.room(), ROOM_BYTES, "set TMPDIR to a file system with free space and fallocate");
         assert_eq!(disk.list().unwrap(), [""; 0], "the member does not know the file");
@@ -477,7 +477,7 @@ mod tests {
         assert!(disk.with_room(0, || Err::<(), _>(full())).is_err());
         assert_eq!(*disk.room(), 0);
         drop(disk);
-        let disk = FsDisk::open(folder.path(), true).unwrap();
+        let disk = FsDisk::open(directory.path(), true).unwrap();
         disk.keep_room(OFlags::empty());
         assert_eq!(*disk.room(), ROOM_BYTES);
     }

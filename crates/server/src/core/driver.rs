@@ -181,7 +181,7 @@ pub enum Ending {
 /// The running driver.
 pub(crate) struct Driver {
     pub(crate) handle: Handle,
-    /// The driver thread and the worker thread. Both keep the data folder open.
+    /// The driver thread and the worker thread. Both keep the data directory open.
     threads: Mutex<Vec<JoinHandle<()>>>,
     ending: tokio::sync::watch::Receiver<Option<Ending>>,
 }
@@ -276,7 +276,7 @@ impl Driver {
         }
     }
 
-    /// Stops the driver, and waits for its threads to end: then the data folder is free.
+    /// Stops the driver, and waits for its threads to end: then the data directory is free.
     pub(crate) async fn stop(&self) -> Ending {
         self.handle.stopping.store(true, Ordering::Release);
         let _ = self.handle.send_patiently(Event::Stop).await;
@@ -954,8 +954,8 @@ mod tests {
     /// The read that proves readiness is refused without a leader. Then the driver must try again.
     #[test]
     fn a_member_gets_ready_after_a_refusal() {
-        let folder = tempfile::tempdir().unwrap();
-        let config = crate::Config { data_dir: folder.path().to_owned(), ..crate::Config::default() };
+        let directory = tempfile::tempdir().unwrap();
+        let config = crate::Config { data_dir: directory.path().to_owned(), ..crate::Config::default() };
         let mut disk = FsDisk::open(&config.data_dir, config.fsync).unwrap();
         let own = crate::startup::member_config(&config, &mut disk, ([127, 0, 0, 1], 1).into()).unwrap();
         let member = Member::open(disk.clone(), own, now()).unwrap();

@@ -47,7 +47,7 @@ pub(crate) fn expected_at(member: &Member<FsDisk>, address: &str) -> Result<Join
     };
     if record.has_come() {
         return Err(format!(
-            "the member at {address} has joined before, with another data folder: restore that folder, or remove the member and add it again"
+            "the member at {address} has joined before, with another data directory: restore that directory, or remove the member and add it again"
         ));
     }
     if record.join != [0; 32] {

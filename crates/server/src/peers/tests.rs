@@ -617,12 +617,16 @@ mod tls {
         }
 
         /// Files for a member whose certificate names `host`.
-        fn files(&self, folder: &Path, host: &str) -> TlsFiles {
+        fn files(&self, directory: &Path, host: &str) -> TlsFiles {
             let key = rcgen::KeyPair::generate().unwrap();
             let params = rcgen::CertificateParams::new(vec![host.to_owned()]).unwrap();
             let cert = params.signed_by(&key, &self.issuer).unwrap();
-            let files =
-                TlsFiles { cert: folder.join("cert"), key: folder.join("key"), ca: folder.join("ca"), revoked: None };
+            let files = TlsFiles {
+                cert: directory.join("cert"),
+                key: directory.join("key"),
+                ca: directory.join("ca"),
+                revoked: None,
+            };
             std::fs::write(&files.cert, cert.pem()).unwrap();
             std::fs::write(&files.key, key.serialize_pem()).unwrap();
             std::fs::set_permissions(&files.key, std::fs::Permissions::from_mode(0o600)).unwrap();
@@ -631,8 +635,8 @@ mod tls {
         }
 
         async fn node(&self, id: u64, host: &str) -> Node {
-            let folder = tempfile::tempdir().unwrap();
-            let tls = PeerTls::load(self.files(folder.path(), host)).unwrap();
+            let directory = tempfile::tempdir().unwrap();
+            let tls = PeerTls::load(self.files(directory.path(), host)).unwrap();
             Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await
         }
     }
@@ -681,9 +685,9 @@ mod tls {
     #[tokio::test]
     async fn a_client_of_another_authority_that_trusts_ours_is_kept_out() {
         let (ours, theirs) = (Authority::new(), Authority::new());
-        let folder = tempfile::tempdir().unwrap();
-        let mut files = theirs.files(folder.path(), "127.0.0.1");
-        files.ca = folder.path().join("ours");
+        let directory = tempfile::tempdir().unwrap();
+        let mut files = theirs.files(directory.path(), "127.0.0.1");
+        files.ca = directory.path().join("ours");
         std::fs::write(&files.ca, &ours.pem).unwrap();
         let tls = PeerTls::load(files).unwrap();
         let a = Node::start_with(1, "127.0.0.1:0", Some(tls.into()), patient()).await;
@@ -692,23 +696,23 @@ mod tls {
 
     #[test]
     fn certificates_follow_their_files() {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let authority = Authority::new();
-        let tls = PeerTls::load(authority.files(folder.path(), "127.0.0.1")).unwrap();
+        let tls = PeerTls::load(authority.files(directory.path(), "127.0.0.1")).unwrap();
         let first = tls.configs();
         assert!(Arc::ptr_eq(&first.dial, &tls.configs().dial), "nothing has changed");
         let touch = |seconds| {
-            let file = std::fs::File::options().write(true).open(folder.path().join("cert")).unwrap();
+            let file = std::fs::File::options().write(true).open(directory.path().join("cert")).unwrap();
             file.set_modified(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(seconds)).unwrap();
         };
-        authority.files(folder.path(), "127.0.0.1");
+        authority.files(directory.path(), "127.0.0.1");
         touch(1);
         let second = tls.configs();
         assert!(!Arc::ptr_eq(&first.dial, &second.dial));
-        std::fs::write(folder.path().join("cert"), "nothing").unwrap();
+        std::fs::write(directory.path().join("cert"), "nothing").unwrap();
         touch(2);
         assert!(Arc::ptr_eq(&second.dial, &tls.configs().dial), "files that cannot be used are ignored");
-        let missing = TlsFiles { cert: "/nonexistent".into(), ..authority.files(folder.path(), "h") };
+        let missing = TlsFiles { cert: "/nonexistent".into(), ..authority.files(directory.path(), "h") };
         assert!(PeerTls::load(missing).err().unwrap().contains("/nonexistent"));
     }
 }
@@ -723,13 +727,13 @@ mod secret {
     use crate::clock::unix_ms;
     use crate::peers::join_token::{self, JoinToken};
 
-    /// The folder must outlive the node, which reloads the file.
+    /// The directory must outlive the node, which reloads the file.
     async fn node(id: u64, secrets: &Secrets, life: Duration) -> (Node, tempfile::TempDir) {
-        let folder = tempfile::tempdir().unwrap();
-        let file = folder.path().join("secret");
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("secret");
         std::fs::write(&file, secrets.to_text()).unwrap();
         let tls = PeerTls::of_secret(file, MemberId(id), life).unwrap();
-        (Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await, folder)
+        (Node::start_with(id, "127.0.0.1:0", Some(tls.into()), patient()).await, directory)
     }
 
     async fn troubled(node: &Node, with: u64, words: &str) {
@@ -785,8 +789,8 @@ mod secret {
     #[tokio::test]
     async fn a_group_moves_over_to_tls_one_by_one() {
         let secrets = Secrets::draw().unwrap();
-        let folder = tempfile::tempdir().unwrap();
-        let file = |name: &str| folder.path().join(name);
+        let directory = tempfile::tempdir().unwrap();
+        let file = |name: &str| directory.path().join(name);
         std::fs::write(file("secret"), secrets.to_text()).unwrap();
         std::fs::write(file("moving"), "").unwrap();
         let tls = PeerTls::of_secret(file("secret"), MemberId(1), HOUR).unwrap();
@@ -851,15 +855,15 @@ mod secret {
         let old = Secrets::draw().unwrap();
         let ((a, in_a), (b, in_b)) = (node(1, &old, HOUR).await, node(2, &old, HOUR).await);
         let new = Secrets::draw().unwrap();
-        let set = |folder: &tempfile::TempDir, text: String, second| {
-            let file = folder.path().join("secret");
+        let set = |directory: &tempfile::TempDir, text: String, second| {
+            let file = directory.path().join("secret");
             std::fs::write(&file, text).unwrap();
             let file = std::fs::File::options().write(true).open(file).unwrap();
             file.set_modified(std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(second)).unwrap();
         };
         for (second, order) in [(1, [&old, &new]), (2, [&new, &old]), (3, [&new, &new])] {
-            for folder in [&in_a, &in_b] {
-                set(folder, order.map(Secrets::to_text).concat(), second);
+            for directory in [&in_a, &in_b] {
+                set(directory, order.map(Secrets::to_text).concat(), second);
                 // It also works at every moment in between.
                 a.knows(&[]);
                 a.knows(&[&b]);

@@ -5,7 +5,7 @@
 //!
 //! 1. the certificate of `--peer-cert`
 //! 2. the secret that was given by a flag
-//! 3. the secret in the data folder
+//! 3. the secret in the data directory
 //! 4. the secret that the members of a join token send
 //! 5. a new secret, if this is the only member
 //!
@@ -15,8 +15,8 @@
 //! one. A member with the secret speaks TLS with others that have it, and plain text with the rest,
 //! until the operator ends this (`tenure certs tls-only`).
 //!
-//! The secret is in the file `cluster-secret` of the data folder, which only its owner can read. It
-//! is never in the log, in a snapshot or in a backup.
+//! The secret is in the file `cluster-secret` of the data directory, which only its owner can read.
+//! It is never in the log, in a snapshot or in a backup.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -37,18 +37,18 @@ use crate::{Config, StartError};
 const FILE: &str = "cluster-secret";
 /// Files that begin with a dot are ignored by the member.
 const TEMPORARY: &str = ".cluster-secret.tmp";
-/// While this file is in the data folder, members may also speak plain text.
+/// While this file is in the data directory, members may also speak plain text.
 const MOVING_FILE: &str = "members-without-tls";
 const STORE_AGAIN: Duration = Duration::from_secs(1);
 const MAKE_ONE: &str = ". If you have no copy: this is the only member, so delete the file, and it makes a new secret. \
     Logins and certificates that were made with the old one become invalid";
 
-/// What flags and data folder specify.
+/// What flags and data directory specify.
 #[derive(Debug)]
 pub(crate) enum Trust {
     Files(TlsFiles),
     Given(Secrets),
-    /// The secret is in the data folder.
+    /// The secret is in the data directory.
     Kept,
     Join(Box<JoinToken>),
     Nothing,
@@ -96,7 +96,7 @@ impl Trust {
         }
     }
 
-    /// Call this once the folder is known to belong to this member.
+    /// Call this once the directory is known to belong to this member.
     pub(crate) fn settle(
         self,
         config: &Config,
@@ -200,8 +200,8 @@ mod tests {
 
     #[test]
     fn only_a_lone_member_is_told_to_make_a_new_secret() {
-        let folder = tempfile::tempdir().unwrap();
-        let config = Config { data_dir: folder.path().to_owned(), fsync: false, ..Config::default() };
+        let directory = tempfile::tempdir().unwrap();
+        let config = Config { data_dir: directory.path().to_owned(), fsync: false, ..Config::default() };
         let settle = |trust: Trust, is_alone| trust.settle(&config, MemberId(1), is_alone, false);
         for damaged in ["", "tenure-secret1-AAAA"] {
             std::fs::write(path(&config), damaged).unwrap();

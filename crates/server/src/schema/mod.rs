@@ -235,8 +235,8 @@ mod tests {
     fn run_suite(suite: &Path) {
         let mut failed = Vec::new();
         let (mut passed, mut outside) = (0, 0);
-        let folder = suite.join("tests/draft2020-12");
-        for file in std::fs::read_dir(&folder).unwrap().map(|entry| entry.unwrap().path()) {
+        let directory = suite.join("tests/draft2020-12");
+        for file in std::fs::read_dir(&directory).unwrap().map(|entry| entry.unwrap().path()) {
             if file.extension().is_none_or(|kind| kind != "json") {
                 continue;
             }

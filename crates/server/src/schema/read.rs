@@ -408,9 +408,9 @@ fn joined(base: &str, address: &str) -> String {
         None => after_scheme,
     };
     let (root, old) = base.split_at(path);
-    let folder = old.rfind('/').map_or("/", |end| &old[..=end]);
-    let folder = if root.is_empty() && !old.contains('/') { "" } else { folder };
-    let whole = if address.starts_with('/') { address.to_owned() } else { format!("{folder}{address}") };
+    let directory = old.rfind('/').map_or("/", |end| &old[..=end]);
+    let directory = if root.is_empty() && !old.contains('/') { "" } else { directory };
+    let whole = if address.starts_with('/') { address.to_owned() } else { format!("{directory}{address}") };
     let mut kept: Vec<&str> = Vec::new();
     let parts: Vec<&str> = whole.split('/').collect();
     for (place, part) in parts.iter().enumerate() {

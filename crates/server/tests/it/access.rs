@@ -326,7 +326,7 @@ async fn a_token_survives_a_restart_and_a_lost_password_locks_nobody_out() {
         let status = all.call_as(wrong, v1::SessionCreateRequest::default()).await.unwrap_err();
         assert_eq!(status.code(), Code::Unauthenticated, "{wrong}");
     }
-    let admin = std::fs::read_to_string(fixture.folder.path().join("admin.token")).unwrap();
+    let admin = std::fs::read_to_string(fixture.directory.path().join("admin.token")).unwrap();
     let admin = admin.lines().next().unwrap();
     let set = v1::UserSetPasswordRequest { name: text("root"), password: text("found"), ..Default::default() };
     all.call_as(admin, set).await.unwrap();

@@ -37,8 +37,8 @@ fn put(key: &str) -> v1::PutRequest {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_did_what_through_every_door() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("audit.log");
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("audit.log");
     let (fixture, root, bob, eve) = with_users_and(|config| config.audit_log = Some(log.clone())).await;
     let mut all = Caller::new(fixture.channel().await);
     let begun = lines_when(&log, 9).await.len();
@@ -146,8 +146,8 @@ async fn lines_when(path: &Path, count: usize) -> Vec<Value> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn refusals_cannot_fill_the_log() {
-    let folder = tempfile::tempdir().unwrap();
-    let log = folder.path().join("audit.log");
+    let directory = tempfile::tempdir().unwrap();
+    let log = directory.path().join("audit.log");
     let (fixture, _, bob, _) = with_users_and(|config| config.audit_log = Some(log.clone())).await;
     let mut all = Caller::new(fixture.channel().await);
     let begun = lines_when(&log, 9).await.len();
@@ -223,8 +223,8 @@ async fn a_required_log_refuses_changes_only() {
 /// The log is a pipe that is never read, so writes to it block.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_target_that_hangs_delays_no_call() {
-    let folder = tempfile::tempdir().unwrap();
-    let pipe = folder.path().join("pipe");
+    let directory = tempfile::tempdir().unwrap();
+    let pipe = directory.path().join("pipe");
     // A child process would briefly inherit the locks on the data directories of other tests.
     rustix::fs::mkfifoat(rustix::fs::CWD, &pipe, rustix::fs::Mode::RWXU).unwrap();
     let reader = std::fs::File::options().read(true).write(true).open(&pipe).unwrap();
@@ -261,8 +261,8 @@ async fn a_target_that_hangs_delays_no_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_file_may_be_renamed() {
-    let folder = tempfile::tempdir().unwrap();
-    let (log, old) = (folder.path().join("audit.log"), folder.path().join("audit.log.1"));
+    let directory = tempfile::tempdir().unwrap();
+    let (log, old) = (directory.path().join("audit.log"), directory.path().join("audit.log.1"));
     // The last line is incomplete, because the disk was full before the restart.
     std::fs::write(&log, "{}\n{\"cut").unwrap();
     let fixture = Fixture::start_with(|config| config.audit_log = Some(log.clone())).await;

@@ -1,4 +1,4 @@
-//! A member in a temporary folder, called over loopback.
+//! A member in a temporary directory, called over loopback.
 
 #![allow(clippy::unwrap_used)]
 
@@ -6,9 +6,9 @@ mod access;
 mod audit;
 mod caller;
 mod clocks;
+mod directory;
 mod entries;
 mod etcd;
-mod folder;
 mod logins;
 mod native;
 mod schedules;
@@ -28,10 +28,10 @@ const PATIENCE: Duration = Duration::from_secs(60);
 /// For what must not expire during a test.
 const HOUR_MS: u64 = 3_600_000;
 
-/// A server on a port of its own, and its folder.
+/// A server on a port of its own, and its directory.
 struct Fixture {
     server: Server,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Fixture {
@@ -40,11 +40,11 @@ impl Fixture {
     }
 
     async fn start_with(change: impl FnOnce(&mut Config)) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let mut config = config(folder.path());
+        let directory = tempfile::tempdir().unwrap();
+        let mut config = config(directory.path());
         change(&mut config);
         let server = Server::start(config).await.unwrap();
-        let fixture = Self { server, folder };
+        let fixture = Self { server, directory };
         fixture.ready().await;
         fixture
     }
@@ -76,7 +76,7 @@ impl Fixture {
         answer
     }
 
-    /// Stops, and starts on the same folder.
+    /// Stops, and starts on the same directory.
     async fn restart(self) -> Self {
         self.restart_with(|_| {}).await
     }
@@ -84,10 +84,10 @@ impl Fixture {
     async fn restart_with(self, change: impl FnOnce(&mut Config)) -> Self {
         self.server.stop().await;
         drop(self.server);
-        let mut config = config(self.folder.path());
+        let mut config = config(self.directory.path());
         change(&mut config);
         let server = Server::start(config).await.unwrap();
-        Self { server, folder: self.folder }
+        Self { server, directory: self.directory }
     }
 
     async fn channel(&self) -> Channel {
@@ -97,8 +97,8 @@ impl Fixture {
 }
 
 /// No test here cuts the power, and a sync can take a second on a busy machine.
-fn config(folder: &Path) -> Config {
-    Config { data_dir: folder.to_owned(), listen: "127.0.0.1:0".to_owned(), fsync: false, ..Config::default() }
+fn config(directory: &Path) -> Config {
+    Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), fsync: false, ..Config::default() }
 }
 
 async fn until(what: &str, mut holds: impl AsyncFnMut() -> bool) {

@@ -24,8 +24,8 @@ pub enum Bug {
     ForgetAnswers,
     /// The newest bytes of every log are cut off while the members are down.
     CutLogs,
-    /// An older copy of its folder is restored whenever a member is down.
-    OldFolders,
+    /// An older copy of its directory is restored whenever a member is down.
+    OldDirectories,
     /// Clients learn that a write is done before the member has said so.
     EarlyAnswers,
     /// A door publishes contents that break the schema.

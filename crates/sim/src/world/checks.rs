@@ -74,7 +74,7 @@ impl World {
         let status = member.status();
         let leads = status.role == Role::Leader;
         if leads && n.fate == Fate::Impostor {
-            return Err(format!("n{node} leads term {} on a folder that is not its own", status.term));
+            return Err(format!("n{node} leads term {} on a directory that is not its own", status.term));
         }
         let is_new = leads && self.guarantees.leads(status.term, n.id, n.boot)?;
         let no_longer = std::mem::replace(&mut n.led, leads) && !leads;

@@ -1,7 +1,7 @@
 //! Faults of processes, disks and the network, and when they end.
 //!
-//! All members may have faults at once. Only permanently lost folders are limited to a minority of
-//! the voters (`folders.rs`), because safety is promised only then.
+//! All members may have faults at once. Only permanently lost directories are limited to a minority
+//! of the voters (`directories.rs`), because safety is promised only then.
 
 use super::network::Quality;
 use super::process::Fate;
@@ -172,14 +172,14 @@ impl World {
         Ok(())
     }
 
-    /// Faults of a folder while no process uses it, and the next start.
+    /// Faults of a directory while no process uses it, and the next start.
     pub(super) fn after_the_end(&mut self, node: usize, last_index: Option<u64>) -> Result<(), String> {
         let n = &self.nodes[node];
         if n.fate == Fate::Sound && !n.flipped && !self.healing && self.options.die_at.is_none() {
             self.keep_copy(node, last_index);
             match self.options.bug {
                 Some(Bug::CutLogs) => self.cut_log(node),
-                Some(Bug::OldFolders) => self.restore_old_folder(node),
+                Some(Bug::OldDirectories) => self.restore_old_directory(node),
                 _ => {}
             }
             if self.shape.has_fault(20) && self.random.chance(if self.options.alone { 2 } else { 1 }, 4) {
@@ -187,7 +187,7 @@ impl World {
             }
             let often = self.options.bug == Some(Bug::Inside(Sabotage::ForgetStorage));
             if often || self.shape.has_fault(21) && self.random.chance(1, 3) {
-                self.replace_folder(node)?;
+                self.replace_directory(node)?;
             }
         }
         let again = match self.nodes[node].fate {
@@ -215,7 +215,7 @@ impl World {
         let is_damage = matches!(why, OpenError::Damaged { .. } | OpenError::OtherFormat { .. });
         let is_expected = is_damage && n.flipped && matches!(n.fate, Fate::Removed | Fate::Sound);
         if !is_expected {
-            return Err(format!("n{node} ({:?}): a folder that only crashed is refused: {why}", n.fate));
+            return Err(format!("n{node} ({:?}): a directory that only crashed is refused: {why}", n.fate));
         }
         if std::mem::replace(&mut n.fate, Fate::Damaged) == Fate::Sound {
             self.replace_later(node);
@@ -355,7 +355,7 @@ impl World {
         }
         self.resume(node, boot)?;
         if self.nodes[node].fate == Fate::Impostor {
-            self.restore_own_folder(node)?;
+            self.restore_own_directory(node)?;
         }
         if matches!(self.nodes[node].fate, Fate::Sound | Fate::Removed) {
             self.later(10_000, move |w| w.start(node));

@@ -69,7 +69,7 @@ impl World {
         Ok(())
     }
 
-    /// Replaces a member whose folder has a hole.
+    /// Replaces a member whose directory has a hole.
     pub(super) fn replace_later(&mut self, node: usize) {
         let old = self.nodes[node].id;
         if self.roles().iter().any(|(id, _)| *id == old) && self.nodes.len() < MEMBERS_MAX && !self.healing {

@@ -22,8 +22,8 @@
 //! - `tree.rs`: ZooKeeper's clients and their door.
 //! - `consul.rs`: Consul's clients.
 //! - `duties.rs`: what a leader does by itself: schedules and health checks.
-//! - `faults.rs`, `folders.rs`, `members.rs`: faults of processes and networks, faults of data
-//!   folders, and changes of the members.
+//! - `faults.rs`, `directories.rs`, `members.rs`: faults of processes and networks, faults of data
+//!   directories, and changes of the members.
 //! - `checks.rs`, `guarantees.rs`: the checks of each member after each step. Other checks are in
 //!   `crate::oracle`.
 //! - `ending.rs`: repairs everything, and checks that every promise was kept.
@@ -42,10 +42,10 @@ mod checks;
 mod clients;
 mod cluster;
 mod consul;
+mod directories;
 mod duties;
 mod ending;
 mod faults;
-mod folders;
 mod guarantees;
 mod members;
 mod moments;

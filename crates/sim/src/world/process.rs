@@ -18,9 +18,9 @@ pub(super) enum Fate {
     /// It runs, or will be started again.
     #[default]
     Sound,
-    /// Its folder has a known hole. It is never started again, and must be replaced.
+    /// Its directory has a known hole. It is never started again, and must be replaced.
     Damaged,
-    /// It runs on a folder that is not its own. It must be refused, and never lead.
+    /// It runs on a directory that is not its own. It must be refused, and never lead.
     Impostor,
     /// It was removed from the cluster.
     Removed,
@@ -54,13 +54,13 @@ pub(super) struct Node {
     pub(super) working: bool,
     /// The callers: call and attempt.
     pub(super) tickets: BTreeMap<Ticket, Caller>,
-    /// An older copy of the folder, with its number of starts and the last entry of its log.
-    pub(super) copy: Option<OldFolder>,
-    /// The real folder of an impostor.
+    /// An older copy of the directory, with its number of starts and the last entry of its log.
+    pub(super) copy: Option<OldDirectory>,
+    /// The real directory of an impostor.
     pub(super) own_disk: Option<SimDisk>,
-    /// The member's count of the starts of its folder. Zero: it has never started.
+    /// The member's count of the starts of its directory. Zero: it has never started.
     pub(super) boots: u64,
-    /// A bit of the folder was flipped, with an effect.
+    /// A bit of the directory was flipped, with an effect.
     pub(super) flipped: bool,
     pub(super) led: bool,
     /// The last entry at which its state was compared.
@@ -90,7 +90,7 @@ pub(super) struct Caller {
     pub(super) due_ms: Option<u64>,
 }
 
-pub(super) struct OldFolder {
+pub(super) struct OldDirectory {
     pub(super) disk: SimDisk,
     pub(super) boots: u64,
     pub(super) last_index: u64,
@@ -338,7 +338,7 @@ impl World {
                 self.end(node, how)
             }
             Fault::Expelled { .. } if n.fate == Fate::Impostor => {
-                self.counts.add("refused folders", 1);
+                self.counts.add("refused directories", 1);
                 self.end(node, End::Killed)
             }
             Fault::Expelled { .. } if n.fate == Fate::Removed => self.end(node, End::Killed),
@@ -350,8 +350,8 @@ impl World {
     pub(super) fn end(&mut self, node: usize, how: End) -> Result<(), String> {
         self.trace.say(|| format!("{} us: n{node} ends: {how:?}", self.now));
         let n = &mut self.nodes[node];
-        // A folder from when it was the only voter decides alone if it is restored: no other member
-        // can prevent that.
+        // A directory from when it was the only voter decides alone if it is restored: no other
+        // member can prevent that.
         let status = n.member.take().map(|m| m.status());
         let last_index = status.filter(|s| s.voters.len() > 1).map(|s| s.last_index);
         (n.poll_at, n.paused, n.working) = (None, false, false);

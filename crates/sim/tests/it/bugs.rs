@@ -129,11 +129,11 @@ fn a_renewal_answered_at_once() {
 }
 
 #[test]
-fn a_folder_that_comes_back_refilled() {
+fn a_directory_that_comes_back_refilled() {
     inside(
         Sabotage::ForgetStorage,
         18..218,
-        &["an invalid message", "gave", "instead of", "is led by", "on a folder that is not its own"],
+        &["an invalid message", "gave", "instead of", "is led by", "on a directory that is not its own"],
     );
 }
 
@@ -619,7 +619,7 @@ fn honest_clients_of_consul_pass_and_take_over_locks() {
     assert!(reports.iter().any(|report| report.counts.sum("grants after a lock delay") > 0));
 }
 
-// One member alone. Any check may notice that its folder has changed.
+// One member alone. Any check may notice that its directory has changed.
 
 #[test]
 fn a_disk_that_does_not_sync() {
@@ -628,7 +628,7 @@ fn a_disk_that_does_not_sync() {
 
 #[test]
 fn a_disk_that_does_not_sync_names() {
-    caught_alone(Bug::Disk(Lie::SyncFolder), &[""]);
+    caught_alone(Bug::Disk(Lie::SyncDirectory), &[""]);
 }
 
 #[test]
@@ -650,8 +650,8 @@ fn a_log_that_is_cut() {
 }
 
 #[test]
-fn an_older_folder() {
-    caught_alone(Bug::OldFolders, &[""]);
+fn an_older_directory() {
+    caught_alone(Bug::OldDirectories, &[""]);
 }
 
 #[test]

@@ -14,7 +14,7 @@ const LEASE: Duration = Duration::from_secs(3);
 
 async fn play(stage: Stage, guarded: bool) -> Result<Ending> {
     let (first, second, storage) = (stage.lane("worker 1"), stage.lane("worker 2"), stage.lane("storage"));
-    let report = stage.folder().join("report.txt");
+    let report = stage.directory().join("report.txt");
     let (has_lock, wake_up) = (Signal::default(), Signal::default());
 
     // Tokens are revisions, and earlier work has used the lower ones.

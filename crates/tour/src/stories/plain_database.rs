@@ -85,10 +85,10 @@ async fn fenced(stage: Stage) -> Result<Ending> {
     database.ending()
 }
 
-/// A PostgreSQL in the folder of the story.
+/// A PostgreSQL in the directory of the story.
 struct Database {
     programs: PathBuf,
-    folder: PathBuf,
+    directory: PathBuf,
     server: Child,
     lane: Lane,
 }
@@ -96,23 +96,23 @@ struct Database {
 impl Database {
     async fn start(stage: &Stage) -> Result<Self> {
         let programs = programs().ok_or_else(|| Skipped("PostgreSQL is not installed".to_owned()))?;
-        let folder = stage.folder().join("postgres");
-        std::fs::create_dir(&folder)?;
+        let directory = stage.directory().join("postgres");
+        std::fs::create_dir(&directory)?;
         // PostgreSQL does not run as root.
-        let user = if stage.folder().metadata()?.uid() == 0 { Some(unprivileged_user()?) } else { None };
+        let user = if stage.directory().metadata()?.uid() == 0 { Some(unprivileged_user()?) } else { None };
         if user.is_some() {
-            chown(&folder, user, None)?;
-            std::fs::set_permissions(stage.folder(), Permissions::from_mode(0o711))?;
+            chown(&directory, user, None)?;
+            std::fs::set_permissions(stage.directory(), Permissions::from_mode(0o711))?;
         }
         let command = |program: &Path| {
             let mut command = Command::new(program);
-            command.current_dir(&folder).stdout(Stdio::null()).stderr(Stdio::null());
+            command.current_dir(&directory).stdout(Stdio::null()).stderr(Stdio::null());
             if let Some(user) = user {
                 command.uid(user);
             }
             command
         };
-        let data = folder.join("data");
+        let data = directory.join("data");
         let made = command(&programs.join("initdb"))
             .args(["--no-sync", "-A", "trust", "-U", "postgres", "-D"])
             .arg(&data)
@@ -122,9 +122,9 @@ impl Database {
         // QUIT does not wait for clients, but a job of a shell ignores it until it has a handler.
         let script = "\"$0\" \"$@\" & read -r _; kill -TERM $!; kill -QUIT $!; wait $!";
         let mut server = command("sh".as_ref());
-        server.args(["-c", script]).arg(programs.join("postgres")).arg("-D").arg(&data).arg("-k").arg(&folder);
+        server.args(["-c", script]).arg(programs.join("postgres")).arg("-D").arg(&data).arg("-k").arg(&directory);
         server.args(["-c", "listen_addresses=", "-c", "fsync=off"]).stdin(Stdio::piped());
-        let database = Self { programs, server: server.spawn()?, folder, lane: stage.lane("database") };
+        let database = Self { programs, server: server.spawn()?, directory, lane: stage.lane("database") };
         for _ in 0..1_000 {
             if database.run("create table report as select '' as body").is_ok() {
                 return Ok(database);
@@ -137,7 +137,7 @@ impl Database {
     fn psql(&self, sql: &str) -> Command {
         let mut psql = Command::new(self.programs.join("psql"));
         psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-U", "postgres", "-d", "postgres", "-c", sql, "-h"])
-            .arg(&self.folder);
+            .arg(&self.directory);
         psql.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         psql
     }
@@ -171,13 +171,15 @@ impl Drop for Database {
     }
 }
 
-/// The folder with the newest PostgreSQL programs.
+/// The directory with the newest PostgreSQL programs.
 fn programs() -> Option<PathBuf> {
     let versions = std::fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
-    let mut folders: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
-    folders.sort();
-    folders.extend(std::env::var_os("PATH").iter().flat_map(std::env::split_paths));
-    folders.into_iter().find(|folder| ["initdb", "postgres", "psql"].iter().all(|name| folder.join(name).exists()))
+    let mut directories: Vec<PathBuf> = versions.map(|version| version.path().join("bin")).collect();
+    directories.sort();
+    directories.extend(std::env::var_os("PATH").iter().flat_map(std::env::split_paths));
+    directories
+        .into_iter()
+        .find(|directory| ["initdb", "postgres", "psql"].iter().all(|name| directory.join(name).exists()))
 }
 
 /// The id of a user without rights, for programs that refuse to run as root.

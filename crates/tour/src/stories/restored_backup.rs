@@ -24,8 +24,8 @@ enum Backup {
 async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     let (locks, storage) = (stage.lane("lock service"), stage.lane("storage"));
     let (first, second) = (stage.lane("worker 1"), stage.lane("worker 2"));
-    let [data, saved, restored] = ["old", "backup", "restored"].map(|name| stage.folder().join(name));
-    let report = stage.folder().join("report.txt");
+    let [data, saved, restored] = ["old", "backup", "restored"].map(|name| stage.directory().join(name));
+    let report = stage.directory().join("report.txt");
 
     let (old, client) = serve(&data).await?;
     match kind {
@@ -43,11 +43,11 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
     old.stop().await;
     locks.state(Tone::Over, "its disk is lost");
 
-    let folder = match kind {
+    let directory = match kind {
         Backup::Copy => saved,
         Backup::Snapshot => restore(saved, restored)?,
     };
-    let (new, client) = serve(&folder).await?;
+    let (new, client) = serve(&directory).await?;
     locks.state(Tone::Plain, "resumes from the backup");
     let newer = take_lock(&client).await?;
     second.state(Tone::Held, format!("works, token {newer}"));
@@ -64,8 +64,8 @@ async fn play(stage: Stage, grants: u32, kind: Backup) -> Result<Ending> {
 }
 
 /// Starts a member that the story can stop, unlike that of the stage.
-async fn serve(folder: &Path) -> Result<(Server, Client)> {
-    let config = Config { data_dir: folder.to_owned(), listen: "127.0.0.1:0".to_owned(), ..Config::default() };
+async fn serve(directory: &Path) -> Result<(Server, Client)> {
+    let config = Config { data_dir: directory.to_owned(), listen: "127.0.0.1:0".to_owned(), ..Config::default() };
     let server = Server::start(config).await?;
     let client = Client::connect([server.address().to_string()]).await?;
     Ok((server, client))

@@ -19,7 +19,7 @@ const NAMES: [&str; 3] = ["server 1", "server 2", "server 3"];
 
 async fn list_in_a_file(stage: Stage) -> Result<Ending> {
     let (shop, servers) = (stage.lane("shop"), start_servers(&stage).await?);
-    let file = stage.folder().join("servers.txt");
+    let file = stage.directory().join("servers.txt");
     std::fs::write(&file, servers.iter().map(|server| format!("127.0.0.1:{}\n", server.port)).collect::<String>())?;
     shop.mark(Tone::Plain, "has a list of 3 servers");
     servers[2].falls_ill();

@@ -5567,7 +5567,7 @@ pub struct StatusGetReply {
     pub memory_soft_limit_bytes: u64,
     #[prost(uint64, tag = "15")]
     pub memory_hard_limit_bytes: u64,
-    /// Bytes in the data folder: the total, the log, and the snapshots.
+    /// Bytes in the data directory: the total, the log, and the snapshots.
     #[prost(uint64, tag = "16")]
     pub db_bytes: u64,
     #[prost(uint64, tag = "17")]
@@ -5600,7 +5600,7 @@ pub struct StatusGetReply {
     /// The leader is about to hand over to another member.
     #[prost(bool, tag = "28")]
     pub handing_over: bool,
-    /// Free space on the disk of the data folder.
+    /// Free space on the disk of the data directory.
     #[prost(uint64, tag = "29")]
     pub disk_free_bytes: u64,
     /// While this member fetches a snapshot from another one: the bytes received, and the

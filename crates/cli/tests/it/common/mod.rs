@@ -1,4 +1,4 @@
-//! A server process for tests: the real binary on a free loopback port with its own folder. Both
+//! A server process for tests: the real binary on a free loopback port with its own directory. Both
 //! are removed after the test.
 
 use std::fs;
@@ -105,37 +105,37 @@ pub(crate) struct Server {
     process: Child,
     pub(crate) address: String,
     pub(crate) data: PathBuf,
-    pub(crate) folder: tempfile::TempDir,
+    pub(crate) directory: tempfile::TempDir,
     /// Keeps the port of a server that chose it, from its first end until the test ends.
     reservation: Option<TcpListener>,
 }
 
 impl Server {
     pub(crate) fn start(flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
-        Self::start_in(folder, data, flags)
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        Self::start_in(directory, data, flags)
     }
 
-    pub(crate) fn start_in(folder: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
-        Self::start_by(&mut Command::new(TENURE), folder, data, flags)
+    pub(crate) fn start_in(directory: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
+        Self::start_by(&mut Command::new(TENURE), directory, data, flags)
     }
 
     /// Starts a server with a limit on open files.
     pub(crate) fn start_with_files(files: u32, flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
         let mut program = Command::new("sh");
         program.args(["-c", &format!("ulimit -n {files} && exec \"$0\" \"$@\""), TENURE]);
-        Self::start_by(&mut program, folder, data, flags)
+        Self::start_by(&mut program, directory, data, flags)
     }
 
     /// Starts `tenure serve` by `program`, which is `tenure` or passes its arguments on to it.
-    pub(crate) fn start_by(program: &mut Command, folder: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
+    pub(crate) fn start_by(program: &mut Command, directory: tempfile::TempDir, data: PathBuf, flags: &[&str]) -> Self {
         // Another log level may hide the line with the address.
         let address = if flags.contains(&"--log-level") { free_address() } else { ANY_PORT.to_owned() };
-        let process = spawn_by(program, &address, &data, folder.path(), flags);
-        let mut server = Self { process, address, data, folder, reservation: None };
+        let process = spawn_by(program, &address, &data, directory.path(), flags);
+        let mut server = Self { process, address, data, directory, reservation: None };
         if server.address == ANY_PORT {
             server.address = server.logged_address("serving on ");
         }
@@ -146,28 +146,28 @@ impl Server {
     /// Starts a member without waiting for it, because it is ready only with the others. It logs
     /// its address only then, so it gets a reserved address.
     pub(crate) fn begin(flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let (address, data) = (free_address(), folder.path().join("data"));
-        let process = spawn(&address, &data, folder.path(), flags);
-        Self { process, address, data, folder, reservation: None }
+        let directory = tempfile::tempdir().unwrap();
+        let (address, data) = (free_address(), directory.path().join("data"));
+        let process = spawn(&address, &data, directory.path(), flags);
+        Self { process, address, data, directory, reservation: None }
     }
 
     /// Starts a member with flags of etcd, which must have the same address.
     pub(crate) fn begin_as_etcd(address: &str, flags: &[String]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
-        let data = folder.path().join("data");
-        let process = spawn_etcd(&data, folder.path(), flags);
-        Self { process, address: address.to_owned(), data, folder, reservation: None }
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path().join("data");
+        let process = spawn_etcd(&data, directory.path(), flags);
+        Self { process, address: address.to_owned(), data, directory, reservation: None }
     }
 
     /// Starts a member by any command. `address` is where it will listen.
-    pub(crate) fn begin_by(command: &mut Command, folder: tempfile::TempDir, address: &str) -> Self {
-        let process = spawn_logged(command, folder.path());
-        Self { process, address: address.to_owned(), data: folder.path().to_owned(), folder, reservation: None }
+    pub(crate) fn begin_by(command: &mut Command, directory: tempfile::TempDir, address: &str) -> Self {
+        let process = spawn_logged(command, directory.path());
+        Self { process, address: address.to_owned(), data: directory.path().to_owned(), directory, reservation: None }
     }
 
     pub(crate) fn begin_as_etcd_again(&mut self, flags: &[String]) {
-        self.process = spawn_etcd(&self.data, self.folder.path(), flags);
+        self.process = spawn_etcd(&self.data, self.directory.path(), flags);
     }
 
     /// Polls until `found` returns a value, and fails with the log if the server ends first.
@@ -199,7 +199,7 @@ impl Server {
         });
     }
 
-    /// Sends SIGTERM. The server must end with success, and its folder is free afterwards.
+    /// Sends SIGTERM. The server must end with success, and its directory is free afterwards.
     pub(crate) fn stop(&mut self) {
         kill_process(Pid::from_child(&self.process), Signal::TERM).unwrap();
         let (code, log) = self.await_end();
@@ -231,7 +231,7 @@ impl Server {
         kill_process(Pid::from_child(&self.process), Signal::CONT).unwrap();
     }
 
-    /// Starts the server again with the same folder and address.
+    /// Starts the server again with the same directory and address.
     pub(crate) fn start_again(&mut self, flags: &[&str]) {
         self.begin_again(flags);
         self.await_ready();
@@ -239,7 +239,7 @@ impl Server {
 
     pub(crate) fn begin_again(&mut self, flags: &[&str]) {
         self.keep_port();
-        self.process = spawn(&self.address, &self.data, self.folder.path(), flags);
+        self.process = spawn(&self.address, &self.data, self.directory.path(), flags);
     }
 
     /// The same with a clock that is eleven years ahead.
@@ -248,7 +248,7 @@ impl Server {
         assert!(Path::new(&library).exists(), "{library} is missing: `apt-get install faketime` has it");
         let mut program = Command::new(TENURE);
         program.env("LD_PRELOAD", library).env("FAKETIME", "+4000d");
-        self.process = spawn_by(&mut program, &self.address, &self.data, self.folder.path(), flags);
+        self.process = spawn_by(&mut program, &self.address, &self.data, self.directory.path(), flags);
     }
 
     /// Waits until it ends by itself, and returns the exit code and the log.
@@ -271,7 +271,7 @@ impl Server {
 
     /// Everything that it has written to standard error, over all restarts.
     pub(crate) fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
     /// Waits for a text in the log, which may appear after the server already answers.
@@ -317,21 +317,21 @@ impl Drop for Server {
     }
 }
 
-fn spawn(address: &str, data: &Path, folder: &Path, flags: &[&str]) -> Child {
-    spawn_by(&mut Command::new(TENURE), address, data, folder, flags)
+fn spawn(address: &str, data: &Path, directory: &Path, flags: &[&str]) -> Child {
+    spawn_by(&mut Command::new(TENURE), address, data, directory, flags)
 }
 
-fn spawn_by(program: &mut Command, address: &str, data: &Path, folder: &Path, flags: &[&str]) -> Child {
-    spawn_logged(program.args(["serve", "--listen", address, "--data-dir"]).arg(data).args(flags), folder)
+fn spawn_by(program: &mut Command, address: &str, data: &Path, directory: &Path, flags: &[&str]) -> Child {
+    spawn_logged(program.args(["serve", "--listen", address, "--data-dir"]).arg(data).args(flags), directory)
 }
 
-fn spawn_etcd(data: &Path, folder: &Path, flags: &[String]) -> Child {
-    spawn_logged(Command::new(TENURE).args(["etcd", "--data-dir"]).arg(data).args(flags), folder)
+fn spawn_etcd(data: &Path, directory: &Path, flags: &[String]) -> Child {
+    spawn_logged(Command::new(TENURE).args(["etcd", "--data-dir"]).arg(data).args(flags), directory)
 }
 
-fn spawn_logged(program: &mut Command, folder: &Path) -> Child {
+fn spawn_logged(program: &mut Command, directory: &Path) -> Child {
     raise_file_limit();
-    let log = fs::OpenOptions::new().create(true).append(true).open(folder.join("log")).unwrap();
+    let log = fs::OpenOptions::new().create(true).append(true).open(directory.join("log")).unwrap();
     isolated(program).stdin(Stdio::null()).stdout(Stdio::null()).stderr(log).spawn().unwrap()
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct Gate {
     /// The lines that it printed at the start.
     output: String,
     flags: Vec<String>,
-    folder: tempfile::TempDir,
+    directory: tempfile::TempDir,
 }
 
 impl Gate {
@@ -62,7 +62,7 @@ impl Gate {
 
     /// `program` runs the command in its arguments.
     fn start_by(program: Command, upstream: &str, settings: &str, flags: &[&str]) -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let directory = tempfile::tempdir().unwrap();
         let mut all = vec!["gate".to_owned()];
         if !flags.contains(&"--listen") {
             all.extend(["--listen", "127.0.0.1:0"].map(str::to_owned));
@@ -71,18 +71,18 @@ impl Gate {
             all.push(upstream.to_owned());
         }
         if !flags.contains(&"--endpoints") {
-            all.extend(["--data-dir".to_owned(), folder.path().join("data").display().to_string()]);
+            all.extend(["--data-dir".to_owned(), directory.path().join("data").display().to_string()]);
             // Only the tests of an outage, which have a separate server, let this timeout expire.
             all.extend(["--records-listen", "127.0.0.1:0", "--command-timeout", "60s"].map(str::to_owned));
         }
         if !settings.is_empty() {
-            let file = folder.path().join("gate.toml");
+            let file = directory.path().join("gate.toml");
             fs::write(&file, settings).unwrap();
             all.extend(["--config".to_owned(), file.display().to_string()]);
         }
         all.extend(flags.iter().map(|&flag| flag.to_owned()));
-        let process = spawn(program, &all, &folder);
-        let mut gate = Self { process, address: String::new(), output: String::new(), flags: all, folder };
+        let process = spawn(program, &all, &directory);
+        let mut gate = Self { process, address: String::new(), output: String::new(), flags: all, directory };
         gate.await_ready();
         gate
     }
@@ -91,7 +91,7 @@ impl Gate {
         wait_for("the gate to serve", || {
             let ended = self.process.try_wait().unwrap();
             assert!(ended.is_none(), "the gate ended: {ended:?}\n{}", self.log());
-            self.output = fs::read_to_string(self.folder.path().join("out")).unwrap();
+            self.output = fs::read_to_string(self.directory.path().join("out")).unwrap();
             self.output.contains("pages: ") && self.output.ends_with('\n')
         });
         self.address = self.line("gate").strip_prefix("http://").unwrap().to_owned();
@@ -116,7 +116,7 @@ impl Gate {
     }
 
     fn log(&self) -> String {
-        fs::read_to_string(self.folder.path().join("log")).unwrap_or_default()
+        fs::read_to_string(self.directory.path().join("log")).unwrap_or_default()
     }
 
     /// Waits for a line of the log with this text, which may appear after the response.
@@ -147,9 +147,10 @@ impl Gate {
         ended.unwrap()
     }
 
-    /// Starts the same command in the same folder. The address changes, unless `--listen` sets it.
+    /// Starts the same command in the same directory. The address changes, unless `--listen` sets
+    /// it.
     fn start_again(&mut self) {
-        self.process = spawn(Command::new(TENURE), &self.flags, &self.folder);
+        self.process = spawn(Command::new(TENURE), &self.flags, &self.directory);
         self.await_ready();
     }
 
@@ -175,9 +176,9 @@ impl Drop for Gate {
     }
 }
 
-fn spawn(mut program: Command, flags: &[String], folder: &tempfile::TempDir) -> Child {
-    let log = fs::OpenOptions::new().create(true).append(true).open(folder.path().join("log")).unwrap();
-    let out = fs::File::create(folder.path().join("out")).unwrap();
+fn spawn(mut program: Command, flags: &[String], directory: &tempfile::TempDir) -> Child {
+    let log = fs::OpenOptions::new().create(true).append(true).open(directory.path().join("log")).unwrap();
+    let out = fs::File::create(directory.path().join("out")).unwrap();
     isolated(&mut program).args(flags).stdin(Stdio::null()).stdout(out).stderr(log).spawn().unwrap()
 }
 

@@ -223,7 +223,7 @@ fn an_answer_that_could_not_be_stored_arrives_and_is_stored_later() {
     assert_eq!(app.runs(), 1);
 }
 
-/// The folder of the records is emptied while the gate runs, so every key is unknown.
+/// The directory of the records is emptied while the gate runs, so every key is unknown.
 #[test]
 fn nothing_runs_after_the_records_were_lost() {
     let mut records = Server::start(&[]);

@@ -23,11 +23,11 @@ impl Drop for Started {
 #[test]
 fn a_second_gate_starts_beside_the_first() {
     let app = App::charging();
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let begin = |name: &str| {
         let mut gate = Command::new(TENURE);
         isolated(&mut gate).args(["gate", &format!("http://{}", app.address), "--listen", "127.0.0.1:0", "--data-dir"]);
-        gate.arg(folder.path().join(name)).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
+        gate.arg(directory.path().join(name)).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
         let mut gate = Started(gate.spawn().unwrap());
         let lines = BufReader::new(gate.0.stdout.take().unwrap()).lines().map_while(Result::ok);
         let lines = lines.map(|line| line.split_once(": ").map(|(name, value)| (name.to_owned(), value.to_owned())));
@@ -71,8 +71,8 @@ fn a_request_needs_two_syncs_and_no_connection_to_the_own_member() {
 fn a_gate_that_cannot_start_says_why() {
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let taken = taken.local_addr().unwrap().to_string();
-    let folder = tempfile::tempdir().unwrap();
-    let data = folder.path().join("data").display().to_string();
+    let directory = tempfile::tempdir().unwrap();
+    let data = directory.path().join("data").display().to_string();
     for (flags, named) in [
         (&["gate"][..], "http://"),
         (&["gate", "127.0.0.1:8000/path with blanks"], "127.0.0.1:8000"),
@@ -81,7 +81,7 @@ fn a_gate_that_cannot_start_says_why() {
         (&["gate", "http://127.0.0.1:1", "--listen", &taken], &taken),
     ] {
         let mut gate = Command::new(TENURE);
-        gate.args(flags).args(["--data-dir", &data]).current_dir(folder.path());
+        gate.args(flags).args(["--data-dir", &data]).current_dir(directory.path());
         if !flags.contains(&"--listen") {
             gate.args(["--listen", "127.0.0.1:0"]);
         }
@@ -96,14 +96,14 @@ fn a_gate_that_cannot_start_says_why() {
 fn a_gate_uses_the_server_that_is_there() {
     let mut server = Server::start(&[]);
     let app = App::start(|_, _| Err(std::io::Error::other("died")));
-    let folder = tempfile::tempdir().unwrap();
+    let directory = tempfile::tempdir().unwrap();
     let command = |words: &[&str]| {
         let mut command = Command::new(TENURE);
         // The context in use has another address than the default, and does not count as a flag.
         isolated(&mut command)
             .args(words)
-            .env("TENURE_CONTEXTS", folder.path().join("contexts.toml"))
-            .current_dir(folder.path());
+            .env("TENURE_CONTEXTS", directory.path().join("contexts.toml"))
+            .current_dir(directory.path());
         command
     };
     let run = |words: &[&str]| {

@@ -109,8 +109,8 @@ fn the_application_sees_the_host_that_the_client_used() {
 #[test]
 #[ignore = "needs user namespaces"]
 fn a_name_is_looked_up_again() {
-    let folder = tempfile::tempdir().unwrap();
-    let hosts = folder.path().join("hosts");
+    let directory = tempfile::tempdir().unwrap();
+    let hosts = directory.path().join("hosts");
     let point_to = |addresses: &[&str]| {
         let lines: String = addresses.iter().map(|address| format!("{address} app.test\n")).collect();
         fs::write(&hosts, format!("127.0.0.1 localhost\n{lines}")).unwrap();

@@ -24,9 +24,9 @@ struct Program {
 impl Program {
     fn start(path: &Path, flags: impl FnOnce(&str) -> Vec<String>) -> Self {
         let address = free_address();
-        let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/gate");
+        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/gate");
         let mut command = Command::new(path);
-        command.args(flags(&address)).current_dir(folder).env("PYTHONDONTWRITEBYTECODE", "1");
+        command.args(flags(&address)).current_dir(directory).env("PYTHONDONTWRITEBYTECODE", "1");
         let process = command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).spawn();
         let process = process.unwrap_or_else(|error| panic!("{}: {error}", path.display()));
         let program = Self { process, address };

@@ -14,8 +14,8 @@ use crate::common::{ok, tenure};
 fn a_form_with_a_file_is_sent_again() {
     let app = App::charging();
     let gate = Gate::before(&app);
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("cat.png");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("cat.png");
     std::fs::write(&file, [&b"\x89PNG\r\n--x\r\n"[..], &[0; 3_000]].concat()).unwrap();
     let send = |key: &str, name: &str, title: &str| {
         let output = Command::new("curl")

@@ -73,7 +73,7 @@ fn a_route_can_keep_less() {
     assert_eq!((again.summary(), again.has("x-token")), ("201 , again".to_owned(), false));
     assert!(again.all("idempotency-omitted").contains(&"body"), "{again:?}");
     assert_eq!(gate.post("/keys", "k", "[]"), "422 mismatch");
-    let data = gate.folder.path().join("data");
+    let data = gate.directory.path().join("data");
     let found = Command::new("grep").args(["-r", "SECRET"]).arg(data).output().unwrap();
     assert_eq!(found.status.code(), Some(1), "{found:?}");
     for (path, number) in [("/plain", 2), ("/login", 4)] {
@@ -237,8 +237,8 @@ fn the_application_can_be_named_in_the_file() {
 /// Otherwise a typing error in a setting could go unnoticed until a double charge.
 #[test]
 fn a_wrong_setting_is_named() {
-    let folder = tempfile::tempdir().unwrap();
-    let file = folder.path().join("gate.toml");
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("gate.toml");
     let route = |line: &str| format!("[[route]]\nmatch = 'POST /a'\n{line}\n");
     for (settings, named) in [
         ("upstraem = 'http://127.0.0.1:1'\n".to_owned(), "upstraem"),
@@ -263,7 +263,7 @@ fn a_wrong_setting_is_named() {
         fs::write(&file, &settings).unwrap();
         let mut gate = Command::new(TENURE);
         gate.args(["gate", "http://127.0.0.1:1", "--listen", "127.0.0.1:0", "--config"]).arg(&file);
-        let (code, output) = ended(gate.arg("--data-dir").arg(folder.path().join("data")));
+        let (code, output) = ended(gate.arg("--data-dir").arg(directory.path().join("data")));
         assert!(code == 64 && output.contains(named), "{settings}{code} {output}");
     }
 }

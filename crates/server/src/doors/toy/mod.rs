@@ -96,9 +96,10 @@ fn text(item: Item) -> String {
 /// Clients rely on the order of one connection: a change comes before the answer to a request that
 /// saw it.
 #[tokio::test]
-async fn a_protocol_needs_only_this_folder() {
-    let folder = tempfile::tempdir().unwrap();
-    let config = crate::Config { data_dir: folder.path().into(), listen: "127.0.0.1:0".into(), ..Default::default() };
+async fn a_protocol_needs_only_this_directory() {
+    let directory = tempfile::tempdir().unwrap();
+    let config =
+        crate::Config { data_dir: directory.path().into(), listen: "127.0.0.1:0".into(), ..Default::default() };
     let server = crate::Server::start(config).await.unwrap();
     let toy = Arc::new(Toy { port: Port::new(Default::default(), None), handle: server.driver.handle.clone() });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();

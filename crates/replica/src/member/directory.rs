@@ -1,15 +1,15 @@
-//! Opens the data folder of a member, or creates it.
+//! Opens the data directory of a member, or creates it.
 //!
-//! # An existing folder
+//! # An existing directory
 //!
 //! Its identity must match this member. The newest intact snapshot is loaded, then the log after
 //! it, and what is known to be committed is applied. If a snapshot is damaged, an older one is
 //! used, provided that the log reaches back that far. Otherwise the member does not start.
 //!
-//! # A new folder
+//! # A new directory
 //!
-//! The identity is written last, so a folder that a crash left without one is created anew. Nothing
-//! is ever deleted that contained an entry.
+//! The identity is written last, so a directory that a crash left without one is created anew.
+//! Nothing is ever deleted that contained an entry.
 
 use super::snapshots::Snapshots;
 use crate::config::Config;
@@ -25,8 +25,8 @@ use crate::store::Offer;
 use raft::eraftpb::{ConfState, EntryType};
 use tenure_machine::{Applied, Index, Machine, MemberId, Position, Term};
 
-/// The contents of a folder.
-pub(super) struct Folder {
+/// The contents of a directory.
+pub(super) struct Directory {
     pub(super) identity: Identity,
     pub(super) left_out: LeftOut,
     pub(super) log: Log,
@@ -38,13 +38,13 @@ pub(super) struct Folder {
     pub(super) alarms: Vec<Alarm>,
 }
 
-impl Folder {
-    /// Opens the folder, or creates it.
+impl Directory {
+    /// Opens the directory, or creates it.
     pub(super) fn open<D: Disk>(disk: &mut D, config: &Config) -> Result<Self, OpenError> {
         let sizes = Sizes { first_segment: config.first_segment_bytes, segment: config.segment_bytes };
         let names = disk.list().during("list", ".")?;
         let is_new = !names.iter().any(|n| n == identity::FILE);
-        if is_new { make_folder(disk, config, sizes, &names) } else { read_folder(disk, config, sizes, &names) }
+        if is_new { make_directory(disk, config, sizes, &names) } else { read_directory(disk, config, sizes, &names) }
     }
 
     /// Applies what is known to be committed, up to a change of members that the configuration in
@@ -82,7 +82,12 @@ impl Folder {
     }
 }
 
-fn read_folder<D: Disk>(disk: &mut D, config: &Config, sizes: Sizes, names: &[String]) -> Result<Folder, OpenError> {
+fn read_directory<D: Disk>(
+    disk: &mut D,
+    config: &Config,
+    sizes: Sizes,
+    names: &[String],
+) -> Result<Directory, OpenError> {
     let bytes = disk.read(identity::FILE, 0, 1 << 16).during("read", identity::FILE)?;
     let identity = Identity::check(&bytes, &config.cluster_token, config.member.0, &config.name)?;
     let fetched = name_fetched(disk, &identity, names)?;
@@ -118,7 +123,7 @@ fn read_folder<D: Disk>(disk: &mut D, config: &Config, sizes: Sizes, names: &[St
     let since_snapshot = recovered.entries.iter().filter(|entry| entry.index > covered);
     let snapshots = Snapshots::new(snapshots, damaged, since_snapshot.map(log_bytes).sum());
     let left_out = LeftOut::read(disk)?;
-    Ok(Folder { identity, left_out, log, recovered, machine, snapshots, newest, alarms })
+    Ok(Directory { identity, left_out, log, recovered, machine, snapshots, newest, alarms })
 }
 
 /// The log may continue from a snapshot that was fetched, although a crash prevented the file from
@@ -162,9 +167,14 @@ fn damaged_snapshot(name: &str, error: LoadError) -> Result<Alarm, OpenError> {
     }
 }
 
-/// Creates the folder of a new member. The identity is written last, so a folder that a crash left
-/// without one is created anew.
-fn make_folder<D: Disk>(disk: &mut D, config: &Config, sizes: Sizes, names: &[String]) -> Result<Folder, OpenError> {
+/// Creates the directory of a new member. The identity is written last, so a directory that a crash
+/// left without one is created anew.
+fn make_directory<D: Disk>(
+    disk: &mut D,
+    config: &Config,
+    sizes: Sizes,
+    names: &[String],
+) -> Result<Directory, OpenError> {
     for name in names {
         check_leftover(disk, name)?;
     }
@@ -181,7 +191,7 @@ fn make_folder<D: Disk>(disk: &mut D, config: &Config, sizes: Sizes, names: &[St
     let conf = ConfState::from((config.voters(), Vec::new()));
     let (log, recovered) = Log::create(disk, &identity, sizes, conf, (0, 0))?;
     identity.store(disk)?;
-    Ok(Folder {
+    Ok(Directory {
         identity,
         left_out: LeftOut::default(),
         log,
@@ -193,22 +203,22 @@ fn make_folder<D: Disk>(disk: &mut D, config: &Config, sizes: Sizes, names: &[St
     })
 }
 
-/// Without an identity the folder may only contain remains of an interrupted first start. Nothing
-/// is ever deleted that contained an entry.
+/// Without an identity the directory may only contain remains of an interrupted first start.
+/// Nothing is ever deleted that contained an entry.
 fn check_leftover<D: Disk>(disk: &mut D, name: &str) -> Result<(), OpenError> {
     let foreign = |why: &str| Err(OpenError::OtherFormat { file: name.to_owned(), why: why.to_owned() });
-    // The lock and the admin token of the folder hold nothing that could be lost.
+    // The lock and the admin token of the directory hold nothing that could be lost.
     let is_aside = ["lock", "admin.token", "lost+found"].contains(&name);
     if is_temporary(name) || is_aside || name.starts_with('.') {
         return Ok(());
     }
     if snapshot::index_of(name).is_some() {
         return foreign(
-            "a snapshot alone is not a data folder; `tenure restore` creates one from it, in another folder",
+            "a snapshot alone is not a data directory; `tenure restore` creates one from it, in another directory",
         );
     }
     if !log::is_ours(name) {
-        return foreign("the identity file is missing; choose an empty folder");
+        return foreign("the identity file is missing; choose an empty directory");
     }
     match log::holds_records(disk, name)? {
         false => Ok(()),

@@ -1,7 +1,7 @@
-//! The folder and the port: what survives a restart, and what refuses to start.
+//! The directory and the port: what survives a restart, and what refuses to start.
 
 use crate::caller::Caller;
-use tenure_server::{FolderError, Server, StartError};
+use tenure_server::{DirectoryError, Server, StartError};
 
 use crate::etcd::{put, range_request};
 use crate::{Fixture, config};
@@ -22,11 +22,11 @@ async fn a_restart_keeps_everything() {
 }
 
 #[tokio::test]
-async fn a_folder_is_used_once() {
+async fn a_directory_is_used_once() {
     let fixture = Fixture::start().await;
-    let second = Server::start(config(fixture.folder.path())).await;
-    let Err(error) = second else { panic!("two members on one folder") };
-    assert!(matches!(error, StartError::Folder(FolderError::Locked(_))), "{error}");
+    let second = Server::start(config(fixture.directory.path())).await;
+    let Err(error) = second else { panic!("two members on one directory") };
+    assert!(matches!(error, StartError::Directory(DirectoryError::Locked(_))), "{error}");
     assert!(error.to_string().contains("in use by another process"));
     fixture.server.stop().await;
 }
@@ -46,7 +46,7 @@ async fn refusals_to_start_are_sentences() {
     assert!(refused(|config| config.listen = "nonsense".to_owned()).await.contains("not an address"));
     let file = refused(|config| {
         config.listen = "127.0.0.1:0".to_owned();
-        config.data_dir = "/proc/version/folder".into();
+        config.data_dir = "/proc/version/directory".into();
     });
     assert!(file.await.contains("cannot be created"));
     let soft = refused(|config| config.memory_soft_limit = u64::MAX);
@@ -55,11 +55,11 @@ async fn refusals_to_start_are_sentences() {
 }
 
 #[tokio::test]
-async fn a_folder_of_another_cluster_is_refused() {
+async fn a_directory_of_another_cluster_is_refused() {
     let fixture = Fixture::start().await;
     fixture.server.stop().await;
-    let mut config = config(fixture.folder.path());
+    let mut config = config(fixture.directory.path());
     config.cluster_token = "another".to_owned();
-    let Err(error) = Server::start(config).await else { panic!("another cluster's folder") };
+    let Err(error) = Server::start(config).await else { panic!("another cluster's directory") };
     assert!(matches!(error, StartError::Member(_)), "{error}");
 }

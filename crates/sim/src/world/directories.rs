@@ -1,18 +1,18 @@
-//! Faults of the data folder while a member is down: a flipped bit, a wiped folder, an older copy,
-//! or the folder of another member.
+//! Faults of the data directory while a member is down: a flipped bit, a wiped directory, an older
+//! copy, or the directory of another member.
 //!
-//! A folder can be lost permanently, because it has a hole or is not the member's own. At any time
-//! that only affects a minority of the voters, and never a member whose registration another voter
-//! has not seen. Safety is promised only then.
+//! A directory can be lost permanently, because it has a hole or is not the member's own. At any
+//! time that only affects a minority of the voters, and never a member whose registration another
+//! voter has not seen. Safety is promised only then.
 
 use super::clients::{Call, Change, Kind};
-use super::process::{Fate, Node, OldFolder};
+use super::process::{Fate, Node, OldDirectory};
 use super::{End, KnownVoters, SECOND, World};
 use crate::disk::SimDisk;
 use crate::oracle::state;
 use tenure_replica::{Alarm, Effects, Member, Millis, OpenError};
 
-/// The state of a folder after it was opened.
+/// The state of a directory after it was opened.
 #[derive(Debug)]
 struct Content {
     state: String,
@@ -25,8 +25,8 @@ struct Content {
 }
 
 impl World {
-    /// Whether the folder of one more member may be lost, considering both the current voters and
-    /// the future ones.
+    /// Whether the directory of one more member may be lost, considering both the current voters
+    /// and the future ones.
     fn may_lose(&self, node: usize) -> bool {
         let leaves = |c: &Call| matches!(c.kind, Kind::Admin(Change::Remove));
         if self.calls.values().any(leaves) {
@@ -62,57 +62,57 @@ impl World {
             && n.copy.is_none()
             && self.random.chance(1, 3)
         {
-            n.copy = Some(OldFolder { disk: n.disk.copy(), boots: n.boots, last_index });
+            n.copy = Some(OldDirectory { disk: n.disk.copy(), boots: n.boots, last_index });
         }
     }
 
-    /// Wipes the folder, or replaces it by an older copy or by that of another member.
-    pub(super) fn replace_folder(&mut self, node: usize) -> Result<(), String> {
+    /// Wipes the directory, or replaces it by an older copy or by that of another member.
+    pub(super) fn replace_directory(&mut self, node: usize) -> Result<(), String> {
         let Some((boots, seen)) = self.known_elsewhere(node).filter(|_| self.may_lose(node)) else { return Ok(()) };
         let other = match self.random.below(3) {
-            // With an empty folder, a member that was started alone founds another cluster, which
-            // has nothing to do with this one.
+            // With an empty directory, a member that was started alone founds another cluster,
+            // which has nothing to do with this one.
             0 if self.shape.members == 1 && node == 0 => return Ok(()),
             0 => SimDisk::new(self.random.fork()),
             1 => match &self.nodes[node].copy {
                 Some(copy) if copy.boots < boots || copy.last_index < seen => copy.disk.copy(),
                 _ => return Ok(()),
             },
-            _ => return self.open_folder_of_another(node),
+            _ => return self.open_directory_of_another(node),
         };
-        self.counts.add("other folders", 1);
-        self.trace.say(|| format!("{} us: n{node} gets another folder", self.now));
+        self.counts.add("other directories", 1);
+        self.trace.say(|| format!("{} us: n{node} gets another directory", self.now));
         let n = &mut self.nodes[node];
         n.own_disk = Some(std::mem::replace(&mut n.disk, other));
         n.fate = Fate::Impostor;
         let delay = self.random.between(3 * SECOND, 8 * SECOND);
-        self.later(delay, move |w| w.restore_own_folder(node));
+        self.later(delay, move |w| w.restore_own_directory(node));
         Ok(())
     }
 
-    fn open_folder_of_another(&mut self, node: usize) -> Result<(), String> {
+    fn open_directory_of_another(&mut self, node: usize) -> Result<(), String> {
         let other = self.random.index(self.nodes.len());
         if other == node || self.nodes[other].runs() || self.nodes[other].boots == 0 {
             return Ok(());
         }
-        let folder = self.nodes[other].disk.copy();
+        let directory = self.nodes[other].disk.copy();
         let config = self.config(node);
-        match Member::open(folder, config, Millis(0)) {
+        match Member::open(directory, config, Millis(0)) {
             Err(OpenError::OtherMember { .. } | OpenError::Damaged { .. } | OpenError::OtherFormat { .. }) => Ok(()),
             // It had died before it had an identity.
             Ok(member) if member.status().last_index == 0 => Ok(()),
-            Err(why) => Err(format!("the folder of n{other} is refused to n{node} as {why}")),
-            Ok(_) => Err(format!("n{node} opens the folder of n{other}")),
+            Err(why) => Err(format!("the directory of n{other} is refused to n{node} as {why}")),
+            Ok(_) => Err(format!("n{node} opens the directory of n{other}")),
         }
     }
 
-    pub(super) fn restore_own_folder(&mut self, node: usize) -> Result<(), String> {
+    pub(super) fn restore_own_directory(&mut self, node: usize) -> Result<(), String> {
         self.end_if_running(node, End::Killed)?;
         let n = &mut self.nodes[node];
         if let Some(own) = n.own_disk.take() {
-            // What used up its space is gone with the other folder.
+            // What used up its space is gone with the other directory.
             own.set_room(None);
-            self.trace.say(|| format!("{} us: n{node} has its own folder again", self.now));
+            self.trace.say(|| format!("{} us: n{node} has its own directory again", self.now));
             n.disk = own;
             n.fate = Fate::Sound;
             self.later(50_000, move |w| w.start(node));
@@ -120,13 +120,13 @@ impl World {
         Ok(())
     }
 
-    /// A bug: restores the folder as it was when the member first ended. The first time, only makes
-    /// the copy.
-    pub(super) fn restore_old_folder(&mut self, node: usize) {
+    /// A bug: restores the directory as it was when the member first ended. The first time, only
+    /// makes the copy.
+    pub(super) fn restore_old_directory(&mut self, node: usize) {
         let n = &mut self.nodes[node];
         match &n.copy {
             Some(copy) => n.disk = copy.disk.copy(),
-            None => n.copy = Some(OldFolder { disk: n.disk.copy(), boots: n.boots, last_index: 0 }),
+            None => n.copy = Some(OldDirectory { disk: n.disk.copy(), boots: n.boots, last_index: 0 }),
         }
     }
 
@@ -142,9 +142,9 @@ impl World {
         }
     }
 
-    /// Flips a bit. The folder must be refused with a precise reason, or be unaffected. If the bit
-    /// looks like a torn write, it is flipped back: the loss of the last batch, whose sync no later
-    /// record confirms, is not promised to be noticed.
+    /// Flips a bit. The directory must be refused with a precise reason, or be unaffected. If the
+    /// bit looks like a torn write, it is flipped back: the loss of the last batch, whose sync no
+    /// later record confirms, is not promised to be noticed.
     pub(super) fn flip(&mut self, node: usize) -> Result<(), String> {
         let disk = self.nodes[node].disk.clone();
         let sound = disk.copy();
@@ -153,7 +153,7 @@ impl World {
         let boot = self.nodes[node].boot;
         let (clean, damaged) = (self.open_copy(node, sound), self.open_copy(node, flipped));
         self.nodes[node].boot = boot;
-        let clean = clean.map_err(|why| format!("a sound folder is refused: {why}"))?;
+        let clean = clean.map_err(|why| format!("a sound directory is refused: {why}"))?;
         let (state, index) = (clean.state, clean.last_index);
         match damaged {
             Err(OpenError::Io { .. }) => return Err(format!("{flip:?} shows as an error of the disk")),
