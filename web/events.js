@@ -19,7 +19,7 @@ const SHOWN = 200;
  */
 const PAST_REVISIONS = [500, 10_000];
 const PAST_MS = [60_000, 7 * 86_400_000];
-/** The limits for the changes in one answer, and for the answers that cover the past. */
+/** The limits for the changes in one response, and for the responses that cover the past. */
 const POLL_EVENTS = 1_000;
 const POLLS_MAX = 30;
 /** Two reads of the history of locks overlap, because a request takes time. */

@@ -14,7 +14,7 @@ const RENEW_AGAIN = 5_000;
 const OTHER_USER = new Error("another user has logged in");
 
 /**
- * Whether an answer that is not from a member looks like the login of a proxy: a form, a redirect
+ * Whether a response that is not from a member looks like the login of a proxy: a form, a redirect
  * to it, or a refusal.
  */
 export const isLogin = answer =>

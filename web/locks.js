@@ -193,7 +193,7 @@ function history(lock) {
   return lanes([...rows.values()], `Who held ${lock.name} when`);
 }
 
-/** The question "who held it at this time", and its answer. `where.at` is a local minute. */
+/** The question "who held it at this time", and its response. `where.at` is a local minute. */
 function heldAt({ events, holders }, where) {
   const from = new Date(where.at).getTime();
   const grants = new Map(events.filter(one => one.kind === "granted").map(one => [one.token, Number(one.unix_ms)]));

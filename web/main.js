@@ -23,7 +23,7 @@ const THINGS = Object.assign({}, ...Object.values(PLACES).map(place => place.thi
 /** Time between two reads of a view: after a change, and without one. */
 const SOON = 1_000;
 const LATER = 3_000;
-/** One slow answer must not leave old data on the page for minutes. */
+/** One slow response must not leave old data on the page for minutes. */
 const REST_MAX = 15_000;
 /** Time between two updates of the numbers in the navigation. */
 const MARKS = 15_000;
@@ -69,7 +69,7 @@ class Pane {
     if (passed >= Math.max(this.rest, hasChanged ? SOON : LATER)) this.read();
   }
 
-  /** Loads and draws the view. The answer is dropped if another read has begun since. */
+  /** Loads and draws the view. The response is dropped if another read has begun since. */
   async read() {
     if (!this.view) return;
     const { where } = this;

@@ -122,7 +122,7 @@ const voters = () => cluster.status.members.filter(member => member.role === "VO
 export function condition() {
   const { status, live, isLoggedOut } = cluster;
   if (isLoggedOut) return ["lost", "logged out"];
-  if (!live) return ["lost", "no answer"];
+  if (!live) return ["lost", "no response"];
   if (!status.has_majority) return ["lost", "no majority"];
   if (status.alarms.includes("NOSPACE")) return ["lost", "no space left"];
   return alarms().length || !voters().every(isUp) ? ["weak", "degraded"] : ["", "healthy"];

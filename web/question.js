@@ -79,7 +79,7 @@ export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label()
  *   `tenure call`.
  * - `send` replaces the single call. It can report progress, and learns if the dialog was closed.
  * - `refused` can replace the text of an error.
- * - `done` receives the answer. If it returns a text, the dialog shows that instead of closing.
+ * - `done` receives the response. If it returns a text, the dialog shows that instead of closing.
  * - `isGone`: the change deletes the open thing, so its details are closed.
  * - `still` throws if the thing has changed since the dialog was opened, in cases that the member
  *   would accept.
@@ -121,7 +121,7 @@ export function ask({
   // After an unknown outcome `still` could see our own change.
   let isUnknown = false;
 
-  /** Shows the answer, even if the user has closed the dialog before it arrived. */
+  /** Shows the response, even if the user has closed the dialog before it arrived. */
   const showAnswer = (...parts) => {
     answer.replaceChildren(...parts);
     if (dialog.open) return;

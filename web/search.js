@@ -11,7 +11,7 @@ const PAGE = 1_000;
 const SHOWN = 50;
 
 /**
- * Each kind: its place in the page, its name, the list call with fields, the rows of the answer,
+ * Each kind: its place in the page, its name, the list call with fields, the rows of the response,
  * the name of a row, its text if that differs, and the field for a prefix.
  */
 const LISTS = [

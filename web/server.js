@@ -11,7 +11,7 @@ import { isLogin } from "./live.js";
 const ROOT = new URL("../../", import.meta.url);
 const TIMEOUT = 10_000;
 
-/** A refused call, or one without an answer. */
+/** A refused call, or one without a response. */
 export class Refusal extends Error {
   constructor(problem) {
     super(problem.detail || problem.title);
@@ -95,7 +95,7 @@ let answered = 0;
  */
 export const refresh = () => answered === learned && learn();
 
-/** Reads the user, its permissions and its namespaces. Only the answer to the last call counts. */
+/** Reads the user, its permissions and its namespaces. Only the response to the last call counts. */
 export async function learn() {
   const turn = (learned += 1);
   const { token } = login ?? {};
@@ -203,7 +203,7 @@ async function send(path, init, isChange) {
   } catch (error) {
     const detail =
       error.name === "TimeoutError" ? "The member did not answer within 10 s." : "The member cannot be reached.";
-    throw new Refusal({ code: "NO_ANSWER", title: "No answer", detail, outcome: isChange ? "unknown" : "none" });
+    throw new Refusal({ code: "NO_ANSWER", title: "No response", detail, outcome: isChange ? "unknown" : "none" });
   }
   let message;
   try {
@@ -215,14 +215,14 @@ async function send(path, init, isChange) {
       : `Something between this page and the member answered with status ${answer.status}.`;
     throw new Refusal({
       code: "NO_ANSWER",
-      title: "No answer from the member",
+      title: "No response from the member",
       detail,
       outcome: isChange ? "unknown" : "none",
     });
   }
   setLoggedOut(false);
   if (!answer.ok) throw new Refusal(isChange ? message : { ...message, outcome: "none" });
-  // Stale answers include their age.
+  // Stale responses include their age.
   cluster.readAt = now() - Number(message.header?.stale_ms ?? 0);
   return message;
 }
@@ -332,7 +332,7 @@ function requestId() {
 
 /**
  * `status` is the newest state, and `live` says whether the stream works. `readAt` is the time of
- * the newest answer to a read. `figures` are the rates of the last minutes, for charts.
+ * the newest response to a read. `figures` are the rates of the last minutes, for charts.
  * `isLoggedOut`: a proxy wants a login.
  */
 export const cluster = { status: null, live: false, why: "connecting", isLoggedOut: false, readAt: 0, figures: [] };
@@ -371,7 +371,7 @@ function onNews(news) {
   if (!("live" in news)) return;
   if (news.isUnknown) learn();
   Object.assign(cluster, { live: news.live, why: news.why ?? "" });
-  // An open stream may continue after the login has ended, so only the answer to a call resets
+  // An open stream may continue after the login has ended, so only the response to a call resets
   // this.
   if (news.isLoggedOut) cluster.isLoggedOut = true;
   if (news.status) {

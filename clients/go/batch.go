@@ -2,9 +2,10 @@ package tenure
 
 // Batches: quick calls that are made at the same time share one request.
 //
-// A call is sent at once while few requests are in flight. Otherwise it waits for the next answer,
-// at most for holdMax, and is then sent with all other waiting calls. The server answers each call
-// for itself. A caller that gives up does not affect the others, and its call is not sent later.
+// A call is sent at once while few requests are in flight. Otherwise it waits for the next
+// response, at most for holdMax, and is then sent with all other waiting calls. The server answers
+// each call for itself. A caller that gives up does not affect the others, and its call is not sent
+// later.
 //
 // The connections are not those of an http.Transport, which passes each request through three
 // goroutines and so doubles the cost of a call.
@@ -81,8 +82,8 @@ type queuedCall struct {
 // flight is one request.
 type flight struct {
 	calls   []*queuedCall
-	callers int         // that still wait for the answer
-	over    *connection // from the sending to the answer
+	callers int         // that still wait for the response
+	over    *connection // from the sending to the response
 }
 
 type connection struct {
@@ -108,7 +109,7 @@ func newBatcher(endpoint, login string, config *tls.Config) *batcher {
 	return b
 }
 
-// exchange sends a call once, and waits for its answer.
+// exchange sends a call once, and waits for its response.
 func (b *batcher) exchange(ctx context.Context, call string, body []byte) (_ answer, sent bool, _ error) {
 	if ctx.Err() != nil {
 		return answer{}, false, ctx.Err()
@@ -255,7 +256,7 @@ func (b *batcher) send(f *flight, over *connection) {
 }
 
 // finish unlocks the mutex, sends the calls that have waited, and gives each call of a flight its
-// answer.
+// response.
 func (b *batcher) finish(f *flight, whole answer, err error) {
 	calls := f.calls
 	b.flights--
@@ -273,7 +274,7 @@ func (b *batcher) finish(f *flight, whole answer, err error) {
 			err = errNoBatches
 		} else if whole.status == http.StatusOK &&
 			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Answers) != len(calls)) {
-			err = fmt.Errorf("status %d is not an answer of Tenure", whole.status)
+			err = fmt.Errorf("status %d is not a response of Tenure", whole.status)
 		}
 	}
 	for i, q := range calls {

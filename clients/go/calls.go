@@ -27,7 +27,7 @@ const (
 	pauseMin  = 20 * time.Millisecond
 	pauseMax  = 500 * time.Millisecond
 	answerMax = 64 << 20
-	// How long a new client waits for the answers of all endpoints, unless most of them agree.
+	// How long a new client waits for the responses of all endpoints, unless most of them agree.
 	chooseTime = time.Second
 	// How long a program that is stopping waits for the server when it releases something.
 	partingTime = 700 * time.Millisecond
@@ -37,7 +37,7 @@ const (
 type Fields map[string]any
 
 // Change makes any call of docs/http.md that changes something, such as "locks:acquire-many". It
-// has a request id, and is retried like every other change. The answer is decoded into reply,
+// has a request id, and is retried like every other change. The response is decoded into reply,
 // unless that is nil.
 func (c *Client) Change(ctx context.Context, call string, body Fields, reply any) error {
 	id, done := c.changeIDs.begin()
@@ -59,7 +59,7 @@ type request struct {
 	patience, tryTime time.Duration
 }
 
-// do retries a call until it has an answer, at one endpoint after the other. An answer is final,
+// do retries a call until it has a response, at one endpoint after the other. A response is final,
 // unless the member has no majority: another one may have it.
 func (c *Client) do(ctx context.Context, r request, reply any) error {
 	c, body, err := c.redirect(r.call, r.body)
@@ -110,7 +110,7 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 			c.answered.Store(int64(at))
 			return afterLostTries(r, wasSent, refused)
 		}
-		// Only the answer of a member without a majority proves that its try has changed nothing.
+		// Only the response of a member without a majority proves that its try has changed nothing.
 		wasSent = wasSent || sent && (refused == nil || refused.outcome == "unknown")
 		if why == nil || !errors.Is(err, context.DeadlineExceeded) && !errors.Is(why, errOtherCluster) {
 			why = err // a timeout says less than an earlier error
@@ -176,7 +176,7 @@ func (c *Client) encode(call string, body Fields, id *requestID) ([]byte, error)
 }
 
 // isOfAll reports whether a call is about the whole cluster. Such calls have no namespace, and some
-// of their answers no header.
+// of their responses no header.
 func isOfAll(call string) bool {
 	if end := strings.IndexAny(call, ":/"); end >= 0 {
 		call = call[:end]
@@ -184,7 +184,7 @@ func isOfAll(call string) bool {
 	return slices.Contains([]string{"access", "members", "namespaces", "roles", "status", "users"}, call)
 }
 
-// failure is the error of a call without an answer.
+// failure is the error of a call without a response.
 type failure struct {
 	call  string
 	kind  error // ErrUnknown or ErrUnavailable
@@ -219,8 +219,8 @@ func (f *failure) Unwrap() []error {
 	return all
 }
 
-// afterLostTries returns the error of a call that was refused after other tries had no answer. If
-// one of them had been carried out, the server would have repeated its answer, so the refusal is
+// afterLostTries returns the error of a call that was refused after other tries had no response. If
+// one of them had been carried out, the server would have repeated its response, so the refusal is
 // final. But the server may return these codes before it looks for that answer, or after it has
 // forgotten it.
 func afterLostTries(r request, wasSent bool, refused *Refused) error {
@@ -271,7 +271,7 @@ type answer struct {
 
 const mediaReply, mediaProblem = "application/json", "application/problem+json"
 
-// exchange sends a call in a request of its own, and waits for its answer.
+// exchange sends a call in a request of its own, and waits for its response.
 func (c *Client) exchange(
 	ctx context.Context, over *http.Transport, endpoint, call string, body []byte,
 ) (_ answer, sent bool, _ error) {
@@ -291,16 +291,16 @@ func (c *Client) exchange(
 func readAnswer(response *http.Response) (answer, error) {
 	text, err := io.ReadAll(io.LimitReader(response.Body, answerMax+1))
 	if err != nil {
-		return answer{}, fmt.Errorf("the answer is incomplete: %w", err)
+		return answer{}, fmt.Errorf("the response is incomplete: %w", err)
 	}
 	if len(text) > answerMax {
-		return answer{}, errors.New("the answer is too long")
+		return answer{}, errors.New("the response is too long")
 	}
 	media, _, _ := strings.Cut(response.Header.Get("Content-Type"), ";")
 	return answer{response.StatusCode, media, text}, nil
 }
 
-// open sends a call, and returns the answer before its body is read.
+// open sends a call, and returns the response before its body is read.
 func (c *Client) open(
 	ctx context.Context, over *http.Transport, endpoint, call string, body []byte,
 ) (*http.Response, error) {
@@ -341,7 +341,7 @@ func query(body []byte) string {
 	return values.Encode()
 }
 
-// read decodes an answer: a reply, a refusal, or something that no member of our cluster has sent.
+// read decodes a response: a reply, a refusal, or something that no member of our cluster has sent.
 func (c *Client) read(endpoint, call string, got answer, reply any) error {
 	var (
 		refused *Refused
@@ -365,17 +365,17 @@ func (c *Client) read(endpoint, call string, got answer, reply any) error {
 	case refused != nil && refused.Code != "":
 		return refused
 	case !isReply:
-		return fmt.Errorf("%s: status %d is not an answer of Tenure", endpoint, got.status)
+		return fmt.Errorf("%s: status %d is not a response of Tenure", endpoint, got.status)
 	case reply == nil:
 		return nil
 	}
 	if err := json.Unmarshal(got.text, reply); err != nil {
-		return fmt.Errorf("%s: could not decode the answer: %w", endpoint, err)
+		return fmt.Errorf("%s: could not decode the response: %w", endpoint, err)
 	}
 	return nil
 }
 
-// clusterOf returns the cluster that has sent an answer, or 0 if it is not known.
+// clusterOf returns the cluster that has sent a response, or 0 if it is not known.
 func clusterOf(text []byte) (id uint64, hasHeader bool) {
 	// A reply begins with its header, which has only numbers and flags. So unless a proxy has
 	// rewritten it, there is no need to parse it.
@@ -400,7 +400,7 @@ func clusterOf(text []byte) (id uint64, hasHeader bool) {
 
 // choose selects the cluster of this client before the first call. A member that lost its data may
 // have founded a cluster of its own, so the cluster that most endpoints serve is chosen. If none of
-// them answers in time, it is the cluster of the first answer.
+// them answers in time, it is the cluster of the first response.
 func (c *Client) choose(ctx context.Context, timeout time.Duration) error {
 	if c.cluster.Load() != 0 || len(c.endpoints) == 1 {
 		return nil

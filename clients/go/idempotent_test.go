@@ -108,7 +108,7 @@ func TestOneHandlerInTwoPlacesHasTwoRoutes(t *testing.T) {
 	s.Config.Handler = all
 	for _, path := range []string{"/eu/pay", "/us/pay", "/eu/pay"} {
 		if _, body, _ := s.ask(t, path, "ann", "1", ""); body != path {
-			t.Fatalf("%s got the answer of %s", path, body)
+			t.Fatalf("%s got the response of %s", path, body)
 		}
 	}
 	if s.runs.Load() != 2 {

@@ -8,7 +8,7 @@ import (
 // lease is the time for which this process may use a session.
 //
 // It counts from when the last successful renewal was sent. The server counts from when it arrived,
-// so this process considers the session lost before it can end. After that, late answers do not
+// so this process considers the session lost before it can end. After that, late responses do not
 // matter.
 type lease struct {
 	ttl  time.Duration // as the server granted it

@@ -45,7 +45,7 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	}
 	lock, err = session.lock(ctx, name, o, true)
 	if err != nil {
-		// This also ends the wait, and frees the lock if the answer that granted it was lost.
+		// This also ends the wait, and frees the lock if the response that granted it was lost.
 		briefly(func() { session.End(ctx) })
 		return nil, err
 	}
@@ -76,7 +76,7 @@ func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock,
 	}
 	s := c.keepSession(ctx, reply.Answers[0].Session, sent)
 	if lost := s.Check(); lost != nil {
-		return nil, lost // this process may have been frozen before it read the answer
+		return nil, lost // this process may have been frozen before it read the response
 	}
 	return s.hold(ctx, name, owner, reply.Answers[1].Lock, true), nil
 }
@@ -104,7 +104,7 @@ func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) 
 		return s.withdrawLock(ctx, name, owner, r.id)
 	})
 	if lost := s.Check(); lost != nil {
-		return nil, lost // this process may have been frozen before it read the answer
+		return nil, lost // this process may have been frozen before it read the response
 	}
 	if err != nil {
 		return nil, named("lock", err)

@@ -9,12 +9,12 @@ import (
 // The server refuses more than this number of open requests in one series.
 const openMax = 1000
 
-// While a call waits, the server must remember the answers to all later requests of its series. So
-// waits have separate, short series.
+// While a call waits, the server must remember the responses to all later requests of its series.
+// So waits have separate, short series.
 const waitsMax = 64
 
 // numbers creates the ids of changes: each is a number in a random series of this client. All tries
-// of a change have the same id, so the server can repeat its answer. Each request also contains
+// of a change have the same id, so the server can repeat its response. Each request also contains
 // which answers have arrived, and the server forgets these.
 type numbers struct {
 	max    uint64
@@ -25,7 +25,7 @@ type numbers struct {
 type series struct {
 	id     uint64
 	next   uint64
-	oldest uint64 // every answer below has arrived
+	oldest uint64 // every response below has arrived
 	open   map[uint64]bool
 }
 

@@ -203,7 +203,7 @@ func (s *Session) checkLocks() {
 	ask := Fields{"id": s.id, "owned": true}
 	err := s.client.once(s.ctx, ttl/6, s.client.renewals, "sessions:get", ask, &reply)
 	if err != nil || len(reply.Session.Owned) < reply.Session.OwnedCount {
-		return // no answer, or not all of them are listed
+		return // no response, or not all of them are listed
 	}
 	for _, lock := range locks {
 		isOwned := false

@@ -137,7 +137,7 @@ type proxy struct {
 	net.Listener
 	mu       sync.Mutex
 	lose     int  // the number of answers to lose, with their connections
-	isSilent bool // it forwards requests, but no answers
+	isSilent bool // it forwards requests, but no responses
 }
 
 func startProxy(t *testing.T) *proxy {

@@ -63,7 +63,7 @@ type Options struct {
 type Client struct {
 	endpoints []string
 	answered  atomic.Int64  // index of the endpoint that answered last
-	cluster   atomic.Uint64 // the only one whose answers are accepted; 0: not yet known
+	cluster   atomic.Uint64 // the only one whose responses are accepted; 0: not yet known
 	login     string
 	namespace string
 	timeout   time.Duration

@@ -17,7 +17,7 @@ import (
 const (
 	// receiveWait is how long one call waits for a job.
 	receiveWait = 10 * time.Second
-	// reasonMax is how much of an error the server stores. An error may contain the answer of
+	// reasonMax is how much of an error the server stores. An error may contain the response of
 	// another service, and then the whole call could be too large.
 	reasonMax = 1024
 )
@@ -245,7 +245,7 @@ func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
 }
 
 // ask makes one call to receive jobs. It has no request id, so the wait ends with its connection,
-// and a process that was killed gets no job. If the answer is lost, the next call of the same
+// and a process that was killed gets no job. If the response is lost, the next call of the same
 // receiver replaces this one.
 func (w *Worker) ask(ctx context.Context, receiver string) ([]*Job, error) {
 	body := Fields{"queues": []string{w.queue}, "receiver": receiver, "worker": processName(),

@@ -9,7 +9,8 @@ import (
 	"go.etcd.io/etcd/api/v3/v3rpc/rpctypes"
 )
 
-// history contains all calls of the clients and their answers, with times from one monotonic clock.
+// history contains all calls of the clients and their responses, with times from one monotonic
+// clock.
 type history struct {
 	began time.Time
 
@@ -59,7 +60,7 @@ type op struct {
 	Done    bool   // the compare of swap or take was true
 	Got     string // the value before the call took effect
 	GotRev  int64  // its mod_revision; 0 without a value, or if it is unknown
-	Rev     int64  // the revision in the header of the answer
+	Rev     int64  // the revision in the header of the response
 	Error   string
 }
 

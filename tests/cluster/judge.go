@@ -272,8 +272,8 @@ func explain(list []porcupine.Operation, ops []op, file string) string {
 	return fmt.Sprintf("%d of %d calls have a valid order, then:\n    %s", reached, len(list), strings.Join(shown, "\n    "))
 }
 
-// judgeRevisions: an answer never has a lower revision than an answer that came before its call was
-// sent, even at another member.
+// judgeRevisions: a response never has a lower revision than a response that came before its call
+// was sent, even at another member.
 func judgeRevisions(h *history) *verdict {
 	v := &verdict{name: byRevisions}
 	byCall, byReturn := []op{}, []op{}
@@ -322,12 +322,12 @@ func judgeContents(h *history, e *ends) *verdict {
 		if o.Outcome != answered {
 			continue
 		}
-		check(o.Key, o.Got, o.GotRev, "in an answer")
+		check(o.Key, o.Got, o.GotRev, "in a response")
 		if o.Kind == write || o.Kind == swap && o.Done {
 			check(o.Key, o.Arg, o.Rev, "in its acknowledgement")
 		}
 		if o.GotRev > o.Rev {
-			v.add("an answer contains a later revision than its own: %v", o)
+			v.add("a response contains a later revision than its own: %v", o)
 		}
 	}
 	for _, s := range h.stale {

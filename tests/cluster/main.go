@@ -1,6 +1,6 @@
 // Command cluster tests three or five real members of a server. Each has its own network namespace
 // and disk. Unmodified etcd clients use them, while a nemesis disconnects, kills, stops and breaks
-// them. Afterwards, the program checks the answers that the clients got.
+// them. Afterwards, the program checks the responses that the clients got.
 //
 // Checks:
 //   - Every register is linearizable, according to porcupine. Unknown outcomes count as possible.
@@ -12,7 +12,7 @@
 //   - All members have the same data at the end.
 //   - A majority serves again after every fault and every heal.
 //   - Without a majority, writes and linearizable reads are refused, while stale reads and
-//     /livez get an answer.
+//     /livez get a response.
 //
 // With TENURE_TIME_LIMITS=1, a majority must serve within ten seconds, refusals must come within
 // two, and an abandoned lease may end at most five seconds late.

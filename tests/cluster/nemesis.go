@@ -476,7 +476,7 @@ func (n *nemesis) stopLeader(v victims) ([]int, error) {
 }
 
 // probe sends a write every five milliseconds, to each of these members in turn. It does not wait
-// for the answers.
+// for the responses.
 func (n *nemesis) probe(members []int) (*prober, error) {
 	ctx, cancel := context.WithCancel(context.Background())
 	p := &prober{cancel: cancel, acks: make(chan ack, 1<<16)}

@@ -400,7 +400,7 @@ func (l *lease) until() int64 {
 }
 
 // keep renews the lease until the context ends or the lease is lost. After the deadline, a late
-// answer does not revive it.
+// response does not revive it.
 func (w *worker) keep(ctx context.Context, l *lease) {
 	pace := time.Duration(l.ttl) * time.Second / 6
 	for ctx.Err() == nil {
@@ -410,7 +410,7 @@ func (w *worker) keep(ctx context.Context, l *lease) {
 		cancel()
 		switch {
 		case err == nil && ttl <= 0:
-			w.leaseEvent(l, gone, sent, "the answer to a renewal was: lease not found")
+			w.leaseEvent(l, gone, sent, "the response to a renewal was: lease not found")
 			return
 		case err == nil:
 			l.mu.Lock()

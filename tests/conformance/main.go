@@ -4,7 +4,7 @@
 //	conformance [-build] [-client NAME=COMMAND]... [-only RE] [-list] [-table FILE] [-selfcheck]
 //
 // Each scenario has its own members, a bad network in front of them, and one process of the client
-// (its driver). The program checks the answers of the client, and asks the members directly for
+// (its driver). The program checks the responses of the client, and asks the members directly for
 // their state.
 //
 // The scenarios are in scenarios/*.json. README.md describes them and the protocol of a driver.

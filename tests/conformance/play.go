@@ -49,10 +49,10 @@ type stage struct {
 	lacks atomic.Bool
 }
 
-// outcome is the answer of a member or of the driver.
+// outcome is the response of a member or of the driver.
 type outcome struct {
 	reply
-	err error // no answer was received
+	err error // no response was received
 }
 
 // play runs a scenario with a client. The error names the failed step.
@@ -191,7 +191,7 @@ func (st *stage) member(s *step) error {
 	return nil
 }
 
-// talk makes calls or waits for their answers, and checks the results.
+// talk makes calls or waits for their responses, and checks the results.
 func (st *stage) talk(s *step) error {
 	limit := st.patience
 	if s.LatencyMS != 0 {
@@ -277,7 +277,7 @@ func (st *stage) begin(s *step) (<-chan outcome, error) {
 	go func() {
 		reply, ok := <-replies
 		if !ok {
-			waiting <- outcome{err: errors.New("the driver ended without an answer")}
+			waiting <- outcome{err: errors.New("the driver ended without a response")}
 			return
 		}
 		if fits(map[string]any{"kind": "unsupported"}, reply.Error) == nil {
@@ -288,7 +288,7 @@ func (st *stage) begin(s *step) (<-chan outcome, error) {
 	return waiting, nil
 }
 
-// read turns an answer of the HTTP API into a reply of a driver.
+// read turns a response of the HTTP API into a reply of a driver.
 func read(got answer, err error) outcome {
 	if err != nil {
 		return outcome{err: err}
@@ -311,14 +311,14 @@ func (st *stage) judge(s *step, name string, waiting []<-chan outcome, late <-ch
 		select {
 		case got = <-one:
 		case <-late:
-			return errors.New("no answer in time")
+			return errors.New("no response in time")
 		}
 		if got.err != nil {
 			return got.err
 		}
 		switch {
 		case s.Fails != nil && got.Error == nil:
-			return fmt.Errorf("wanted the error %s, got the answer %s", show(s.Fails), excerpt(got.OK))
+			return fmt.Errorf("wanted the error %s, got the response %s", show(s.Fails), excerpt(got.OK))
 		case s.Fails != nil:
 			if err := fits(st.fill(s.Fails), got.Error); err != nil {
 				return fmt.Errorf("%w, in the error %s", err, excerpt(got.Error))
@@ -327,7 +327,7 @@ func (st *stage) judge(s *step, name string, waiting []<-chan outcome, late <-ch
 			return fmt.Errorf("the error %s", excerpt(got.Error))
 		case s.Gives != nil:
 			if err := fits(st.fill(s.Gives), got.OK); err != nil {
-				return fmt.Errorf("%w, in the answer %s", err, excerpt(got.OK))
+				return fmt.Errorf("%w, in the response %s", err, excerpt(got.OK))
 			}
 		}
 		if name != "" {

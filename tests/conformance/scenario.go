@@ -179,7 +179,7 @@ func strictly(text []byte, into any) error {
 	return fmt.Errorf("line %d: %w", 1+bytes.Count(text[:decoder.InputOffset()], []byte("\n")), err)
 }
 
-// fits reports the first difference between an answer and the expected value. Only the expected
+// fits reports the first difference between a response and the expected value. Only the expected
 // fields of an object are compared, but every element of a list. Numbers may be strings, like ids
 // of 64 bits. `> N` is a larger number, `a|b` one of two texts, and `?` any value except null.
 func fits(wanted, got any) error {
@@ -249,7 +249,7 @@ func show(value any) string {
 	return strings.TrimSuffix(text.String(), "\n")
 }
 
-// excerpt returns the beginning of a long answer.
+// excerpt returns the beginning of a long response.
 func excerpt(value any) string {
 	text := show(value)
 	if len(text) > 400 {

@@ -22,7 +22,7 @@ type bug struct {
 }
 
 var bugs = []bug{
-	{"a renewal counts from its answer", "renewal-counts-from-its-sending",
+	{"a renewal counts from its response", "renewal-counts-from-its-sending",
 		"_core.py", "lease.renewed(sent, ", "lease.renewed(now(), "},
 	{"a change is sent again under a new id", "answer-lost",
 		"_core.py", "yield Ask(self.members[member] + path, content,",

@@ -31,7 +31,7 @@ class Answer:
 
     @property
     def json(self):
-        """The body of a successful answer."""
+        """The body of a successful response."""
         assert self.status == 200, self
         return json.loads(self.body)
 

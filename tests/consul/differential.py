@@ -1,4 +1,4 @@
-"""Sends the same seeded programs to Consul v1.16.3 and to Tenure, and compares every answer.
+"""Sends the same seeded programs to Consul v1.16.3 and to Tenure, and compares every response.
 
 Status, body and headers must be equal, except that:
 
@@ -192,7 +192,7 @@ class Program:
         ])
 
     def run(self, method, path, body):
-        """Sends the request. Returns the answer, and its comparable form with the indexes apart."""
+        """Sends the request. Returns the response, and its comparable form with the indexes apart."""
         answer = request(self.server.http, method, path, body)
         if path == "/v1/session/create" and answer.status == 200:
             self.sessions.append(answer.json["ID"])
@@ -273,7 +273,7 @@ def play(reference, tested, seed, monotonic):
             answer, got, our_indexes = ours.run(*sent)
             history.append(f"  {step}: {method} {path} {body!r:.600} -> {answer!r:.200}")
             tolerate(wanted, got)
-            problem = "the answers differ" if wanted != got else None
+            problem = "the responses differ" if wanted != got else None
             if method == "GET" and original.status in (200, 404) and not problem:
                 if "X-Consul-Index" in original.headers:
                     index = int(answer.headers.get("X-Consul-Index", 0))

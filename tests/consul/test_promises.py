@@ -75,7 +75,7 @@ def web():
 
 
 def put(server, path, body=None, **options):
-    """Sends a PUT that must succeed, and returns the answer's JSON if it has any."""
+    """Sends a PUT that must succeed, and returns the response's JSON if it has any."""
     answer = server.put(path, body, **options)
     assert answer.status == 200, f"{path}: {answer}"
     return answer.json if answer.body.strip() else None
@@ -921,7 +921,7 @@ def test_haproxy_gets_all_30_instances_in_each_answer(member):
     replies = [dig(member, "_web._tcp.service.consul", SRV, edns=8192) for _ in range(10)]
     for reply in replies:
         assert (len(reply.answers), len(reply.addresses), reply.truncated) == (30, 30, False)
-    assert len({tuple(it.answers) for it in replies}) > 1, "the answers are not shuffled"
+    assert len({tuple(it.answers) for it in replies}) > 1, "the responses are not shuffled"
 
 
 def test_dns_answers_with_records_while_the_leader_dies(start):
@@ -937,13 +937,13 @@ def test_dns_refuses_other_domains_and_survives_garbage(member):
     external(member, "a", "web")
     assert dig(member, "example.org").code == dig(member, "notconsul").code == REFUSED
     good, rng = question("web.service.consul", A), random.Random(1)
-    # The last two are a name that points at itself, and an answer instead of a question.
+    # The last two are a name that points at itself, and a response instead of a question.
     unreadable = [good[:n] for n in range(len(good) - 4)]
     unreadable += [good[:12] + b"\xc0\x0c\0\1\0\1", good[:2] + b"\x81" + good[3:]]
     with connect(member.dns, socket.SOCK_DGRAM) as it:
         for message in unreadable:
             it.send(message)
-        # Questions with other ids mark the end. Two, because the answers are not in order.
+        # Questions with other ids mark the end. Two, because the responses are not in order.
         for marker in b"m1", b"m2":
             it.send(marker + good[2:])
             while (reply := it.recv(65535))[:2] != marker:

@@ -15,7 +15,7 @@ HOUR = 3_600_000
 
 
 class Refused(Exception):
-    """A call was refused; `problem` is the answer."""
+    """A call was refused; `problem` is the response."""
 
     def __init__(self, problem):
         super().__init__(problem.get("detail"))
@@ -27,7 +27,7 @@ class Calls:
     """Calls to a member or a cluster, which define `send`."""
 
     def call(self, call, **message):
-        """`call("locks:acquire", name="a", session=7)` returns the answer, or raises `Refused`."""
+        """`call("locks:acquire", name="a", session=7)` returns the response, or raises `Refused`."""
         return self.send("POST", f"/v1/{call}", message)
 
     def get(self, path, **fields):
@@ -38,7 +38,7 @@ class Calls:
         return self.call("kv:put", key=key, value=value)
 
     def wait(self, call, **message):
-        """Sends a call that waits, and returns when it is in the queue. The answer is not read."""
+        """Sends a call that waits, and returns when it is in the queue. The response is not read."""
         before = self.waiters()
         connection = http.client.HTTPConnection("127.0.0.1", self.port)
         headers = {"content-type": "application/json", "idempotency-key": str(uuid.uuid4())}

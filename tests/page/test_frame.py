@@ -322,7 +322,7 @@ def test_the_leader_is_killed_while_the_page_is_open(browser):
         leader.kill()
         expect(page.locator("#headline")).to_contain_text(f"{leader.name} is down")
         expect(page.locator("#headline")).to_contain_text("Losing one more member stops writes")
-        expect(gone.locator("#health")).to_contain_text("no answer")
+        expect(gone.locator("#health")).to_contain_text("no response")
         page.evaluate("release()")
         cluster.leader()
         cluster.hold("after/the/loss")

@@ -1,4 +1,4 @@
-"""Buttons do what the user meant, even if the list has changed, an answer is lost, or a name is unusual."""
+"""Buttons do what the user meant, even if the list has changed, a response is lost, or a name is unusual."""
 
 import re
 
@@ -121,7 +121,7 @@ def test_a_key_that_is_held_down_does_not_answer_the_question(cluster, person):
 
 
 def test_a_lost_answer_is_asked_for_again(cluster, person):
-    """The first answer is lost. Trying again returns it, and the change happens only once."""
+    """The first response is lost. Trying again returns it, and the change happens only once."""
     person.expects("ERR_FAILED")
     cluster.call("pools:create", name="lost", capacity=1)
     page = person.at(cluster.url, thing("data", "pool", "lost"))
@@ -150,7 +150,7 @@ def test_a_lost_answer_is_asked_for_again(cluster, person):
 
 
 def test_a_lost_answer_is_asked_for_in_another_question(cluster, person):
-    """The user closes the dialog after the lost answer, and opens it again. The change still happens only once."""
+    """The user closes the dialog after the lost response, and opens it again. The change still happens only once."""
     person.expects("ERR_FAILED")
     cluster.call("pools:create", name="anew", capacity=1)
     page = person.at(cluster.url, thing("data", "pool", "anew"))
@@ -236,7 +236,7 @@ def test_a_question_that_is_closed_too_early(cluster, person):
 
 
 def test_back_while_a_question_is_open(cluster, person):
-    """The dialog stays about the same thing, and its answer does not close the details of another."""
+    """The dialog stays about the same thing, and its response does not close the details of another."""
     for name in ("back/a", "back/b"):
         cluster.put(name, "value")
     page = person.at(cluster.url, thing("data", "key", "back/a"))
@@ -269,11 +269,11 @@ def test_a_newer_job_has_the_key(cluster, person):
     assert state_of(cluster, old) == "dead"
 
 
-# ---- Late answers ----
+# ---- Late responses ----
 
 
 def test_an_answer_that_comes_too_late_changes_nothing(cluster, browser):
-    """The user opens lock A and then B, and the answer for A arrives last."""
+    """The user opens lock A and then B, and the response for A arrives last."""
     cluster.hold("late/a", "web-a")
     second = cluster.hold("late/b", "web-b")
     page = browser.open(cluster.url, "locks?prefix=late/")

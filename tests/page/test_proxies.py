@@ -229,7 +229,7 @@ def test_a_member_that_restarts_behind_a_proxy(far, front, browser):
     expect(page).to_have_title(f"Data · 127.0.0.1:{port}/ops/tenure")
     page.evaluate("window.mark = 1")
     far.kill()
-    expect(page.locator("#health")).to_have_text(re.compile("no answer$"))
+    expect(page.locator("#health")).to_have_text(re.compile("no response$"))
     page.get_by_text("This data is old").wait_for()
     far.start()
     expect(page.locator("#health")).to_have_text(WORKS)

@@ -75,7 +75,7 @@ globalThis.fetch = (url, options) => {
 
 
 def test_a_call_that_hangs(empty, browser):
-    """The page does not show an empty list meanwhile, and then says that there was no answer."""
+    """The page does not show an empty list meanwhile, and then says that there was no response."""
     context = browser.context()
     context.add_init_script(EXPIRE)
     context.route(re.compile(r"/v1/services\?"), lambda route: None)

@@ -79,7 +79,7 @@ VIEWS = {
     thing("data", "counter", "visits"): ["The value is"],
     thing("data", "sequence", "invoices"): ["101"],
     thing("data", "pool", "concert"): ["1 of 6 are available", "bob", "dora"],
-    thing("services", "service", "web"): ["2 of 4 instances are healthy", "no answer of the database", "10.0.0.3:8080"],
+    thing("services", "service", "web"): ["2 of 4 instances are healthy", "no response of the database", "10.0.0.3:8080"],
 }
 
 

@@ -174,7 +174,7 @@ def services(shop):
             if health == "DRAINING":
                 shop.call("services:drain", service=service, instance=name)
             else:
-                why = {"WARNING": "slow: 900 ms", "CRITICAL": "no answer of the database"}.get(health, "")
+                why = {"WARNING": "slow: 900 ms", "CRITICAL": "no response of the database"}.get(health, "")
                 shop.call("services:heartbeat", service=service, instance=name, health=health, why=why)
 
 

@@ -91,7 +91,7 @@ def kill(process):
 
 
 def until(what, ask, wanted=True, seconds=180):
-    """Repeats `ask` until it returns `wanted`. A network error counts as another answer."""
+    """Repeats `ask` until it returns `wanted`. A network error counts as another response."""
     began = time.monotonic()
     while True:
         try:

@@ -41,7 +41,7 @@ class Replica:
         self.process = self.setup.start(self.name, ["clickhouse-server", f"--config-file={self.config}"])
 
     def until(self, what, query, wanted):
-        """Repeats a query until it works, and has this answer. The same rows are never inserted twice."""
+        """Repeats a query until it works, and has this response. The same rows are never inserted twice."""
         until(f"{what}, at {self.name}", lambda: http(self.http, "/", query.encode()).strip(), wanted)
 
 

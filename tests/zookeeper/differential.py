@@ -1,4 +1,4 @@
-"""Sends the same requests to ZooKeeper and to Tenure, and compares every answer and event.
+"""Sends the same requests to ZooKeeper and to Tenure, and compares every response and event.
 
     differential.py [--seeds N] [--first SEED]
 
@@ -124,7 +124,7 @@ class Session:
         self.send(Wire().int(self.xid).int(number) + body)
 
     def answer(self, shape):
-        """The next answer. Events before it are collected."""
+        """The next response. Events before it are collected."""
         while True:
             r = Read(self.frame())
             xid, zxid, error = r.int(), r.take(">q"), r.int()
@@ -136,7 +136,7 @@ class Session:
             if zxid > 0:
                 self.zxid = zxid
             shown = error if error else self.shown(r, shape)
-            assert r.at == len(r.data), "an answer is longer than it should be"
+            assert r.at == len(r.data), "a response is longer than it should be"
             return shown
 
     def shown(self, r, shape):
@@ -170,7 +170,7 @@ class Session:
         return (*zxid, ctime > 0, mtime >= ctime, version, cversion, aversion, owner, length, children)
 
 
-# What the answer to each request contains: bytes, a list of names, an ACL, a stat, a number.
+# What the response to each request contains: bytes, a list of names, an ACL, a stat, a number.
 SHAPES = {1: "b", 2: "", 3: "s", 4: "bs", 5: "s", 6: "as", 7: "s", 8: "l", 9: "b", 12: "ls", 13: "", 14: "multi",
           15: "bs", 19: "bs", 21: "bs", 101: "", 103: "l", 11: "", 17: "", 18: "", 22: "multi", 104: "i", 106: "i"}
 

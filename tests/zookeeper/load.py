@@ -3,7 +3,7 @@
     load.py [--seconds N]
 
 TENURE is the path of a tenure binary, best a release build, and ZOOKEEPER the directory with the jars of
-ZooKeeper. Every client waits for an answer before its next request. What counts is the processor time
+ZooKeeper. Every client waits for a response before its next request. What counts is the processor time
 of the server, because the clients run on the same machine.
 """
 
@@ -83,7 +83,7 @@ class Load:
             self.receive(len(self.sessions))
             between = busy(pid)
             self.sessions[0].socket.sendall(change)
-            # Each client gets an event, and the first one an answer.
+            # Each client gets an event, and the first one a response.
             self.receive(len(self.sessions) + 1)
             for_watches, for_events = for_watches + between - before, for_events + busy(pid) - between
         return for_watches, for_events

@@ -98,7 +98,7 @@ class Client:
         self.socket.close()
 
     def calls(self, requests):
-        """The code and the body of each answer."""
+        """The code and the body of each response."""
         answers = []
         for at in range(0, len(requests), 300):
             some = requests[at:at + 300]

@@ -43,7 +43,7 @@ def plant(client, count):
 
 
 def read_and_watch(clients, paths):
-    """All clients at once. Each answer has 122 bytes."""
+    """All clients at once. Each response has 122 bytes."""
     for at in range(0, len(paths), 1_000):
         requests = b"".join(frame(4, Wire().text(path).flag(True)) for path in paths[at:at + 1_000])
         for client in clients:

@@ -205,7 +205,7 @@ def test_a_member_of_three_is_never_standalone(start):
 
 def test_a_read_sees_the_writes_before_it_and_none_behind_it(start):
     client = Client(start(3).followers()[0])
-    # Long answers interrupt a batch of reads.
+    # Long responses interrupt a batch of reads.
     client.must(create("/a"), create("/long", bytes(100_000)))
     client.send(*[it for n in range(100) for it in (put("/a", b"%d" % n), get("/long"), PING, get("/long"), get("/a"))])
     for n in range(100):
@@ -473,7 +473,7 @@ def test_a_multi_may_fill_its_frame_and_a_long_list_is_logged(start):
     member = start()[0]
     client, paths = Client(member), [f"/a/{n:0100}" for n in range(12_000)]
     client.must(create("/a"), multi(map(create, paths[:6_000])), multi(map(create, paths[6_000:])), children("/a"))
-    logged(member, r"the answer for /a has 12\d{5} bytes")
+    logged(member, r"the response for /a has 12\d{5} bytes")
     client.must(multi([(13, Wire().text("/").int(-1))] * 50_000), multi(map(delete, paths[:8_000])))
     assert client.call((104, Wire().text("/a"))) == 0 and client.body.int() == 4_000
 

@@ -59,7 +59,7 @@ def core() -> Iterator[Core]:
 def play(
     steps: Steps[Any], clock: Clock, answers: List[Union[Answer, NoAnswer]]
 ) -> Union[List[Ask], tenure.Error]:
-    """Answers the tries, and repeats the last answer. Returns the tries, or the error."""
+    """Answers the tries, and repeats the last response. Returns the tries, or the error."""
     tries: List[Ask] = []
     result: object = None
     try:
@@ -71,7 +71,8 @@ def play(
             elif isinstance(step, Ask):
                 tries.append(step)
                 result = answers.pop(0) if len(answers) > 1 else answers[0]
-                # A refused connection takes almost no time. A lost answer takes the whole timeout.
+                # A refused connection takes almost no time. A lost response takes the whole
+                # timeout.
                 clock.now += step.timeout if result is LOST else 0.001
     except StopIteration:
         return tries

@@ -403,7 +403,7 @@ def test_an_effect_that_may_have_happened_is_not_done_again(
     client: tenure.Client, name: str
 ) -> None:
     def pays(attempt: tenure.Attempt) -> str:
-        raise tenure.Unknown("no answer to counters:add, so it may have happened")
+        raise tenure.Unknown("no response to counters:add, so it may have happened")
 
     with pytest.raises(tenure.Unknown):
         client.once(f"pay={name}", pays)

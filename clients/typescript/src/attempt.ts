@@ -2,7 +2,7 @@
 //
 // The first caller that begins a key gets an attempt, and does the work. Callers that begin it
 // meanwhile wait or get an `InFlightError`, and later ones get the result. Heartbeats extend the
-// lease of an attempt. If the answer to a begin is lost, the attempt that it may have granted is
+// lease of an attempt. If the response to a begin is lost, the attempt that it may have granted is
 // undone: its work never began.
 
 import type { Body, CallOptions, Calls } from "./calls.js";

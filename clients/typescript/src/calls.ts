@@ -3,7 +3,7 @@
 // All tries of a change have the same request id, so it happens at most once. If it was sent but
 // never answered, it ends with an `UnknownError`, and if it was never sent, with an
 // `UnavailableError`. No call is retried for more than five minutes, because servers forget the
-// answer to a change after ten. A wait consists of many short calls with one id, and so keeps its
+// response to a change after ten. A wait consists of many short calls with one id, and so keeps its
 // place in the queue.
 //
 // A caller that repeats a failed call makes a new request with a new id.
@@ -55,14 +55,14 @@ const PAUSE_MAX_MS = 500;
 const WAIT_CALL_MS = 20_000;
 /** How many tries of a renewal can be open at once. */
 const RENEWAL_TRIES = 4;
-/** How many newer waits can follow the oldest open one. Servers store that many answers. */
+/** How many newer waits can follow the oldest open one. Servers store that many responses. */
 const WAITS_SPAN = 64;
 const CHANGES_SPAN = 1000;
 /** How long each call may take that releases something while the process is stopping. */
 const STOP_MS = 400;
-/** How long a new client waits for the answers of all servers, unless most of them agree. */
+/** How long a new client waits for the responses of all servers, unless most of them agree. */
 const CHOOSE_MS = 1000;
-/** Every member answers this read at once. Its answer contains the id of the cluster. */
+/** Every member answers this read at once. Its response contains the id of the cluster. */
 const [WHOSE, ANYTHING] = ["/v1/locks:get", { name: "-", stale: true }];
 const CLOSED = "this client is closed";
 const SPLIT =
@@ -93,7 +93,7 @@ export interface CallOptions {
 export type Body = Record<string, unknown>;
 
 /**
- * Handles the answer to a renewal that was sent at `sent`, or its error. Returns whether it
+ * Handles the response to a renewal that was sent at `sent`, or its error. Returns whether it
  * renewed.
  */
 type OnRenewal<T> = (answer: T | undefined, error: unknown, sent: number) => boolean;
@@ -153,8 +153,9 @@ export class Calls {
   }
 
   /**
-   * What new work must use: this object, unless a test has redirected it. The work keeps the result,
-   * so a worker or a renewal that outlives its test never continues at the client's real server.
+   * What new work must use: this object, unless a test has redirected it. The work keeps the
+   * result, so a worker or a renewal that outlives its test never continues at the client's real
+   * server.
    */
   get active(): Calls {
     if (redirection === undefined || redirection.created.has(this)) return this;
@@ -253,7 +254,7 @@ export class Calls {
   }
 
   /**
-   * One try of a renewal. Returns whether it renewed within `tryMs`. A later answer still counts,
+   * One try of a renewal. Returns whether it renewed within `tryMs`. A later response still counts,
    * from the time when its request was sent: on a busy machine, all of them may take that long.
    */
   async renew<T>(
@@ -270,7 +271,7 @@ export class Calls {
         (answer) => onRenewal(answer, undefined, sent),
         (error: unknown) => onRenewal(undefined, error, sent),
       )
-      // A malformed answer renews nothing. If its error were not handled, the process would exit.
+      // A malformed response renews nothing. If its error were not handled, the process would exit.
       .catch(() => false);
     const answer = new AbortController();
     const late = idle(tryMs, answer.signal).then(
@@ -348,7 +349,7 @@ export class Calls {
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
     const what = path.slice("/v1/".length);
-    let [isSent, why, pause, silent] = [false, "no answer in time", PAUSE_MIN_MS, 0];
+    let [isSent, why, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
     // The first try begins at once, so it does not need an exact clock.
     let left = plan.until - notAfterNow();
     while (left > 0 && !this.closed.aborted) {
@@ -421,7 +422,7 @@ export class Calls {
     return result;
   }
 
-  /** Ignores the answers of another cluster: the call has not reached this one. */
+  /** Ignores the responses of another cluster: the call has not reached this one. */
   #check(cluster: string | undefined): void {
     if (cluster === undefined) return;
     this.#cluster ??= cluster;
@@ -434,7 +435,7 @@ export class Calls {
   /**
    * Chooses the cluster of this client before its first call. A member that lost its data may have
    * created a cluster of its own, so the cluster that most servers belong to counts, not that of
-   * the first answer. If no server answers in time, the first later answer decides.
+   * the first response. If no server answers in time, the first later response decides.
    */
   async #choose(timeoutMs: number, signal: AbortSignal | undefined): Promise<void> {
     const votes = new Map<string, number>();
@@ -490,7 +491,7 @@ function waitMs({ wait_ms, forever }: Body): number {
   return forever === true ? Infinity : Number(wait_ms ?? 0);
 }
 
-/** The id of the cluster that sent an answer, if it contains one. */
+/** The id of the cluster that sent a response, if it contains one. */
 function clusterOf(result: { value: unknown } | { problem: unknown }): string | undefined {
   const answer = "value" in result ? result.value : result.problem;
   const id = (answer as { header?: { cluster_id?: string } }).header?.cluster_id;
@@ -504,8 +505,8 @@ function read<T>(path: string, { status, json }: Answer): { value: T } | { probl
     if (status < 400 && ("header" in json || OF_ALL.test(path))) return { value: json as T };
     if (typeof json.facts === "object") return { problem: json as Problem };
   }
-  // For example, a proxy got no answer from its server.
-  throw new Silence(`the answer does not come from a server of Tenure (status ${status})`, true);
+  // For example, a proxy got no response from its server.
+  throw new Silence(`the response does not come from a server of Tenure (status ${status})`, true);
 }
 
 function urlOf(endpoint: string, hasTls: boolean): URL {

@@ -2,8 +2,8 @@
 //
 // A call that changes something succeeds or fails in one of three ways. `RefusedError`: a server
 // refused it, and nothing changed. `UnavailableError`: it was never sent, and nothing changed.
-// `UnknownError`: it was sent, but no answer came. Then read the state before you repeat the call,
-// because that would be a new request.
+// `UnknownError`: it was sent, but no response came. Then read the state before you repeat the
+// call, because that would be a new request.
 
 /** The base class of all errors of this package. */
 export class TenureError extends Error {
@@ -38,13 +38,13 @@ export class UnavailableError extends TenureError {
   }
 }
 
-/** The call was sent, but no answer came. The change may have happened, or may still happen. */
+/** The call was sent, but no response came. The change may have happened, or may still happen. */
 export class UnknownError extends TenureError {
   /** @internal */
   readonly call: string;
 
   constructor(what: string, why: string, options?: ErrorOptions) {
-    super("UNKNOWN", `no answer to ${what}, its outcome is unknown: ${why}`, options);
+    super("UNKNOWN", `no response to ${what}, its outcome is unknown: ${why}`, options);
     this.call = what;
   }
 }

@@ -1,4 +1,4 @@
-// Reads an answer of HTTP/1.1.
+// Reads a response of HTTP/1.1.
 //
 // `node:http` would cost more time than all the rest of a call. This knows only what servers and
 // proxies send in answer to our requests: a body with a length, in chunks, or up to the end of the
@@ -13,7 +13,7 @@ const CLOSE = /\r\nconnection:[^\r]*\bclose\b/i;
 
 export class AnswerReader {
   status = 0;
-  /** Whether the connection can take another request after this answer. */
+  /** Whether the connection can take another request after this response. */
   isReusable = false;
   /** What comes next. A `gap` is the line break after a chunk. */
   #next: "head" | "body" | "size" | "chunk" | "gap" | "trailer" | "nothing" = "head";
@@ -24,12 +24,12 @@ export class AnswerReader {
 
   constructor(readonly onBody: (part: Buffer) => void) {}
 
-  /** Whether the end of the connection would be the regular end of the answer. */
+  /** Whether the end of the connection would be the regular end of the response. */
   get endsWithConnection(): boolean {
     return this.#left === Infinity;
   }
 
-  /** Takes the next bytes, and returns whether the answer is complete. */
+  /** Takes the next bytes, and returns whether the response is complete. */
   read(more: Buffer): boolean {
     const bytes = this.#rest.length === 0 ? more : Buffer.concat([this.#rest, more]);
     this.#rest = NOTHING;
@@ -50,7 +50,7 @@ export class AnswerReader {
       const end = bytes.indexOf(mark, at, "latin1");
       if (end < 0) {
         this.#rest = bytes.subarray(at);
-        if (this.#rest.length > HEAD_BYTES_MAX) throw new Error("the answer is not HTTP");
+        if (this.#rest.length > HEAD_BYTES_MAX) throw new Error("the response is not HTTP");
         break;
       }
       const text = bytes.toString("latin1", at, end);
@@ -63,9 +63,9 @@ export class AnswerReader {
 
   #head(text: string): void {
     const start = STATUS.exec(text);
-    if (start === null) throw new Error("the answer is not HTTP");
+    if (start === null) throw new Error("the response is not HTTP");
     this.status = Number(start[2]);
-    // The final answer follows.
+    // The final response follows.
     if (this.status < 200) return;
     if (CHUNKED.test(text)) {
       this.#next = "size";
@@ -86,7 +86,7 @@ export class AnswerReader {
       this.#left = parseInt(text, 16);
       this.#next = this.#left === 0 ? "trailer" : "chunk";
     } else {
-      throw new Error("the answer has an invalid chunk");
+      throw new Error("the response has an invalid chunk");
     }
   }
 }

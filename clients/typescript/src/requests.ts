@@ -1,4 +1,4 @@
-// Request ids, by which a server recognizes a retry and repeats its first answer.
+// Request ids, by which a server recognizes a retry and repeats its first response.
 //
 // A client numbers its changes in a series. With each change it also reports which answers it has
 // received, so that the server can forget them. So close an id only when its call will never be
@@ -11,7 +11,7 @@ import { randomBytes } from "node:crypto";
 export interface RequestId {
   /** The field `request` of the call. */
   readonly meta: { readonly series: { series: string; seq: number; acked_below: number } };
-  /** Call this when the answer has come, or the call will never be sent again. */
+  /** Call this when the response has come, or the call will never be sent again. */
   close(): void;
 }
 

@@ -84,7 +84,7 @@ export class Session implements AsyncDisposable {
     const then = [{ session_create: { id, ttl_ms, name, metadata } }, ...(change ? [change(id)] : [])];
     signal?.throwIfAborted();
     type Created = { answers: [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
-    // Before the first try: a retry may get the remembered answer, and the TTL runs since then.
+    // Before the first try: a retry may get the remembered response, and the TTL runs since then.
     const sent = notAfterNow();
     try {
       const { answers } = await calls.change<Created>("/v1/txn:run", { then }, { signal });
@@ -93,7 +93,7 @@ export class Session implements AsyncDisposable {
       const session = new Session(calls, id, created.token, lease);
       return { session, answer: Object.values(made ?? {})[0] as A };
     } catch (error) {
-      // It may exist although no answer came. Then others would have to wait for the end of its
+      // It may exist although no response came. Then others would have to wait for the end of its
       // TTL.
       const isClear = error instanceof RefusedError || error instanceof UnavailableError;
       const end = () => calls.repeat("/v1/sessions:end", { id });
@@ -168,7 +168,7 @@ export class Session implements AsyncDisposable {
 
   /** Detects locks that an operator took away although the session lives. */
   async #checkHolders(tryMs: number): Promise<void> {
-    // A lock that is granted during this call may be missing in its answer.
+    // A lock that is granted during this call may be missing in its response.
     const holders = [...this.holders];
     if (holders.length === 0) return;
     type Got = { session: { owned: Owned[] } };

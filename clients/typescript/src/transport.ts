@@ -49,7 +49,7 @@ export interface TlsOptions {
   key?: string | undefined;
 }
 
-/** No answer came. */
+/** No response came. */
 export class Silence extends Error {
   constructor(
     message: string,
@@ -71,7 +71,7 @@ export interface Exchange {
   mayBatch?: boolean;
   /** More lines for the head of the request. */
   headers?: string;
-  /** Gets the body of an answer with status 200 as it arrives. Then the answer has no `json`. */
+  /** Gets the body of a response with status 200 as it arrives. Then the response has no `json`. */
   onStream?: (part: Uint8Array) => void;
 }
 
@@ -96,7 +96,7 @@ class Call {
     readonly reject: (error: unknown) => void,
   ) {
     const { timeoutMs, signal } = what;
-    if (timeoutMs !== Infinity) this.#timer = setTimeout(() => this.fail("no answer in time"), timeoutMs);
+    if (timeoutMs !== Infinity) this.#timer = setTimeout(() => this.fail("no response in time"), timeoutMs);
     if (signal) this.#forget = onAbort(signal, () => this.fail("it was aborted"));
   }
 
@@ -165,7 +165,7 @@ export class Server {
     this.#pools = { calls: pool("calls"), waits: pool("waits"), renewals: pool("renewals") };
   }
 
-  /** Sends a call and reads its answer. Throws `Silence`, or the reason of the signal. */
+  /** Sends a call and reads its response. Throws `Silence`, or the reason of the signal. */
   exchange(what: Exchange): Promise<Answer> {
     return new Promise((resolve, reject) => {
       what.signal?.throwIfAborted();
@@ -220,7 +220,7 @@ export class Server {
     }
   }
 
-  /** Opens a connection for a request. After the answer, it joins the idle ones. */
+  /** Opens a connection for a request. After the response, it joins the idle ones. */
   #connect(pool: Pool, first: Request): void {
     const to = { host: this.#host, port: this.#port };
     const servername = net.isIP(to.host) ? undefined : to.host;
@@ -243,7 +243,7 @@ export class Server {
         if (onStream && reader?.status === 200) return onStream(part);
         parts.push(part);
         size += part.length;
-        if (size > ANSWER_BYTES_MAX) throw new Error("the answer is too long");
+        if (size > ANSWER_BYTES_MAX) throw new Error("the response is too long");
       });
       for (const call of next.calls) call.isSent = true;
       socket.write(this.#encode(next.calls));
@@ -305,7 +305,7 @@ export class Server {
     return `POST ${head}content-length: ${Buffer.byteLength(body)}\r\n\r\n${body}`;
   }
 
-  /** Gives each call of a request its answer. */
+  /** Gives each call of a request its response. */
   #answer(calls: Call[], whole: Answer): void {
     if (calls.length > 1 && whole.status === 404) {
       // The server is older, or a proxy does not know the path. No call was carried out.

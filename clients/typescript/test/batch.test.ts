@@ -1,4 +1,4 @@
-// Requests: batches, round trips, and the forms of an answer.
+// Requests: batches, round trips, and the forms of a response.
 
 import assert from "node:assert/strict";
 import { once } from "node:events";
@@ -14,7 +14,7 @@ import { serve } from "./server.js";
 
 const { client: direct, address } = await serve();
 
-/** Handles a batch. `forward` sends it to the server, and returns the body of the answer. */
+/** Handles a batch. `forward` sends it to the server, and returns the body of the response. */
 type OnBatch = (forward: () => Promise<string>, response: http.ServerResponse) => unknown;
 
 /** A connected client behind a proxy that records its requests. */
@@ -42,7 +42,7 @@ async function watched(onBatch?: OnBatch) {
   return { client, requests, paths: () => requests.map(({ path }) => path) };
 }
 
-test("calls that are made together share a request, and each gets its own answer", async () => {
+test("calls that are made together share a request, and each gets its own response", async () => {
   const { client, paths } = await watched();
   await client.put("taken", "grün");
   const [got, missing, sum, conflict] = await Promise.all([
@@ -86,7 +86,7 @@ test("a caller that gives up does not affect the others, and its call is not sen
   assert.deepEqual(keys, [["late", "patient"]]);
 });
 
-test("a batch without an answer does not block later calls", async () => {
+test("a batch without a response does not block later calls", async () => {
   const { client } = await watched(async (forward, response) => {
     await client.put("later", "1");
     response.end(await forward());
@@ -94,7 +94,7 @@ test("a batch without an answer does not block later calls", async () => {
   await Promise.all([client.get("a"), client.get("b")]);
 });
 
-test("if the answer to a batch is lost, each call is retried under its id, and happens once", async () => {
+test("if the response to a batch is lost, each call is retried under its id, and happens once", async () => {
   const { client, requests } = await watched(async (forward, response) => {
     await forward();
     response.destroy();
@@ -130,7 +130,7 @@ test("a free lock takes one round trip, even with a wait", async () => {
   assert.equal(held.signal.reason.name, "LostError");
 });
 
-test("an answer is read however it is framed and divided", () => {
+test("a response is read however it is framed and divided", () => {
   const chunks = "2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nTrailer: 1\r\n\r\n";
   for (const [answer, end] of [
     ["HTTP/1.1 200 OK\r\nX-Content-Length: 1\r\nContent-Length: 5\r\n\r\nhello", "reusable"],

@@ -13,7 +13,7 @@ import { block, nowhere, serve, soon, until, Way } from "./server.js";
 const { client, address } = await serve();
 
 describe("calls", { concurrency: true }, () => {
-  test("a change whose answers are lost happens once", async () => {
+  test("a change whose responses are lost happens once", async () => {
     const way = await Way.to(address);
     const unlucky = new Client({ endpoints: way.address });
     way.losesAnswers = true;
@@ -166,7 +166,7 @@ test("a change is unknown if it was never answered, and unavailable if it was ne
   });
 });
 
-test("an answer that is not from a member does not count", async () => {
+test("a response that is not from a member does not count", async () => {
   const proxy = http.createServer((_, response) => {
     skip(SOON_MS / 2);
     response.end('{"status": "maintenance"}');

@@ -154,7 +154,7 @@ describe("locks", { concurrency: true }, () => {
     assert(calls <= 5 + (performance.now() - began) / 20_000, `${calls} calls`);
   });
 
-  test("a malformed answer renews nothing, and does not end the process", async () => {
+  test("a malformed response renews nothing, and does not end the process", async () => {
     const answers = [{ session_create: { token: "1", ttl_ms: "1000" } }];
     const odd = http.createServer((_, response) => response.end(JSON.stringify({ header: {}, answers })));
     await new Promise<void>((ready) => odd.listen(0, "127.0.0.1", ready));
@@ -264,7 +264,7 @@ test("renewals do not wait behind other calls", async () => {
   const way = await Way.to(address);
   const busy = new Client({ endpoints: way.address, timeout: "5m" });
   const held = await busy.lock("busy", { ttl: LONG });
-  // These get no answer, and so keep their connections. Calls without a wait have 64.
+  // These get no response, and so keep their connections. Calls without a wait have 64.
   way.drops = (request) => /watch:poll|locks:acquire/.test(request);
   const stop = new AbortController();
   const { signal } = stop;

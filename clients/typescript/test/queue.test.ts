@@ -137,7 +137,7 @@ describe("workers", { concurrency: true }, () => {
       way.losesAnswers = true;
       way.cut();
     });
-    await until("the server has the ack, whose answer was lost", async () => (await jobOf(id)).state === "done");
+    await until("the server has the ack, whose response was lost", async () => (await jobOf(id)).state === "done");
     way.losesAnswers = false;
     const second = await client.enqueue("outage", "");
     await until("the next one is done", async () => (await jobOf(second)).state === "done");
@@ -289,7 +289,7 @@ describe("once", { concurrency: true }, () => {
 
   test("work with an unknown outcome is not repeated, whatever error it throws", async () => {
     const pay = () => {
-      throw new Error("the payment has failed", { cause: new UnknownError("put", "no answer") });
+      throw new Error("the payment has failed", { cause: new UnknownError("put", "no response") });
     };
     await assert.rejects(client.once("pay=1", pay), /the payment has failed/);
     await assert.rejects(client.once("pay=1", { wait: "1m" }, () => assert.fail("twice")), NeedsReconcileError);
@@ -359,7 +359,7 @@ test("long work keeps its attempt, which is lost once another one may begin", as
   assert.equal((await client.once("long=1", ({ number }) => number)).result, 1);
 });
 
-test("if the answer that grants an attempt is lost, the next caller can begin", async () => {
+test("if the response that grants an attempt is lost, the next caller can begin", async () => {
   const way = await Way.to(address);
   const deaf = new Client({ endpoints: way.address });
   const stop = new AbortController();

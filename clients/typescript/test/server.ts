@@ -120,7 +120,7 @@ export const nowhere = `127.0.0.1:${await reservePort()}`;
 
 /** A proxy in front of a server. */
 export class Way {
-  /** Instead of sending an answer, it breaks the connection. */
+  /** Instead of sending a response, it breaks the connection. */
   losesAnswers = false;
   /** It drops everything in both directions. */
   isFrozen = false;

@@ -336,7 +336,7 @@ for (const [name, express] of Object.entries(EXPRESS)) {
         let again = await retry();
         assert.deepEqual([again.status, again.headers.has("retry-after")], [409, true], route);
         isRetried = true;
-        await until(`the answer of ${route}`, async () => {
+        await until(`the response of ${route}`, async () => {
           again = await retry();
           return again.status === 200;
         });

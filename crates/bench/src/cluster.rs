@@ -185,7 +185,7 @@ impl Cluster {
         all.push(place.clone());
         let mut flags = together(self.kind, &all);
         flags.extend(["--initial-cluster-state".to_owned(), "existing".to_owned()]);
-        Ok((began, Some(answer.member.context("no member in the answer")?.id), flags))
+        Ok((began, Some(answer.member.context("no member in the response")?.id), flags))
     }
 
     async fn wait_for_newest(&mut self, leader: usize, mut to_promote: Option<u64>) -> Result<()> {
@@ -238,7 +238,7 @@ type Admitted = (Instant, Option<u64>, Vec<String>);
 
 async fn call<Q: Method>(endpoint: &str, request: &Q) -> Result<Q::Reply> {
     let work = async { Rpc::connect(endpoint).await?.unary(request).await };
-    tokio::time::timeout(Duration::from_secs(5), work).await.context("no answer within 5 s")?
+    tokio::time::timeout(Duration::from_secs(5), work).await.context("no response within 5 s")?
 }
 
 async fn status(endpoint: &str) -> Result<pb::StatusResponse> {
@@ -265,7 +265,7 @@ async fn page(endpoint: &str, path: &str) -> Result<String> {
     socket.write_all(format!("GET {path} HTTP/1.0\r\nHost: {endpoint}\r\n\r\n").as_bytes()).await?;
     let mut text = String::new();
     tokio::time::timeout(Duration::from_secs(5), socket.read_to_string(&mut text)).await??;
-    let (head, body) = text.split_once("\r\n\r\n").context("an answer without a body")?;
+    let (head, body) = text.split_once("\r\n\r\n").context("a response without a body")?;
     ensure!(head.split(' ').nth(1) == Some("200"), "{path}: {}", head.lines().next().unwrap_or_default());
     Ok(body.to_owned())
 }

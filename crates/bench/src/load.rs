@@ -1,5 +1,5 @@
 //! The workloads over the etcd API. Nearly all are closed loops: a client sends a request, waits
-//! for the answer, and sends the next.
+//! for the response, and sends the next.
 
 use crate::measure::{Figures, Histogram, Window};
 use crate::rpc::{Rpc, Stream, frame};
@@ -62,7 +62,7 @@ pub(crate) fn key(n: u64) -> String {
 }
 
 pub(crate) trait Client: Send + 'static {
-    /// Does one operation and waits for its answer.
+    /// Does one operation and waits for its response.
     fn operate(&mut self) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -117,7 +117,7 @@ async fn closed_loop_during<C: Client, T>(
         least = least.min(latencies.count());
         most = most.max(latencies.count());
         match last_error {
-            Some(e) if latencies.count() == 0 => return Err(e.context("a client never got an answer")),
+            Some(e) if latencies.count() == 0 => return Err(e.context("a client never got a response")),
             Some(e) => last = Some(e),
             None => {}
         }

@@ -55,13 +55,13 @@ impl Rpc {
             .body(())?)
     }
 
-    /// Sends one request and waits for its answer.
+    /// Sends one request and waits for its response.
     pub(crate) async fn unary<Q: Method>(&mut self, request: &Q) -> Result<Q::Reply> {
         let answer = self.undecoded(request).await?;
-        Q::Reply::decode(answer).context("decoding the answer")
+        Q::Reply::decode(answer).context("decoding the response")
     }
 
-    /// The same, without the work of decoding the answer.
+    /// The same, without the work of decoding the response.
     pub(crate) async fn undecoded<Q: Method>(&mut self, request: &Q) -> Result<Bytes> {
         let head = self.head(Q::PATH)?;
         std::future::poll_fn(|cx| self.send.poll_ready(cx)).await?;
@@ -73,7 +73,7 @@ impl Rpc {
         match (answer, status) {
             (Some(answer), Ok(())) => Ok(answer),
             (_, Err(e)) => Err(e),
-            (None, Ok(())) => bail!("the answer has no message"),
+            (None, Ok(())) => bail!("the response has no message"),
         }
     }
 
@@ -141,7 +141,7 @@ impl Receive {
         }
         match body.trailers().await? {
             Some(trailers) => check_status(&trailers),
-            None => bail!("the answer has no trailers"),
+            None => bail!("the response has no trailers"),
         }
     }
 }

@@ -24,7 +24,7 @@ const MEMBERS: usize = 3;
 const GROWTH_CLIENTS: usize = 16;
 /// The [`Writer`] starts a put this often.
 const EVERY: Duration = Duration::from_millis(4);
-/// It waits for an answer for at most this time.
+/// It waits for a response for at most this time.
 const GIVE_UP: Duration = Duration::from_millis(500);
 
 #[derive(Clone, Copy, clap::ValueEnum, PartialEq, Eq)]
@@ -434,7 +434,7 @@ mod tests {
         check(&[10, 20, 30, 90, 100], 25, 105, 60);
         // The gap in which `from` lies counts from its beginning.
         check(&[10, 90, 100], 25, 105, 80);
-        // Nothing after the last answer is silence too.
+        // Nothing after the last response is silence too.
         check(&[10, 20, 30], 25, 500, 470);
         check(&[], 25, 500, 475);
         // What lies outside does not count.

@@ -1,7 +1,7 @@
 //! How answers are printed: as tables for people, and for programs in the format of the HTTP API.
 //!
-//! The client library passes every answer to [`keep_answer`] as the server sent it. A command names
-//! the message that it shows, and prints the table itself. JSON and YAML are made from the
+//! The client library passes every response to [`keep_answer`] as the server sent it. A command
+//! names the message that it shows, and prints the table itself. JSON and YAML are made from the
 //! description of the message, so they always have the same fields as `/v1`.
 
 use std::fmt;
@@ -25,7 +25,7 @@ use crate::zero::ZeroIsAValue;
 pub(crate) enum Output {
     /// For people
     Table,
-    /// The answer of the HTTP API
+    /// The response of the HTTP API
     Json,
     /// The same as YAML
     Yaml,
@@ -35,11 +35,11 @@ pub(crate) enum Output {
     Name,
 }
 
-// The flag of every command that prints an answer. `main.rs` adds it to them. A doc comment here
+// The flag of every command that prints a response. `main.rs` adds it to them. A doc comment here
 // would replace the description of each command.
 #[derive(Debug, clap::Args)]
 pub(crate) struct OutputArg {
-    /// How to print the answer: table, json, yaml, jsonl or name
+    /// How to print the response: table, json, yaml, jsonl or name
     #[arg(long, short = 'o', value_enum, default_value = "table", value_name = "FORMAT", hide_possible_values = true)]
     output: Output,
 }
@@ -85,34 +85,34 @@ pub(crate) fn read_output(matches: &clap::ArgMatches) {
 /// The names of the messages, and their encoded bytes.
 type Answers = Vec<(&'static str, Vec<u8>)>;
 
-/// The answers that were received and not shown yet. `None` if this command shows none.
+/// The responses that were received and not shown yet. `None` if this command shows none.
 static ANSWERS: Mutex<Option<Answers>> = Mutex::new(Some(Vec::new()));
 
-/// Stores an answer until it is shown.
+/// Stores a response until it is shown.
 pub(crate) fn keep_answer(message: &'static str, answer: Vec<u8>) {
     if let Some(answers) = &mut *locked(&ANSWERS) {
         answers.push((message, answer));
     }
 }
 
-/// Stores an answer that the command has put together, in place of the received ones.
+/// Stores a response that the command has put together, in place of the received ones.
 pub(crate) fn replace_answer<A: Message + Name>(answer: &A) {
     take_answers(A::NAME);
     keep_answer(A::NAME, answer.encode_to_vec());
 }
 
-/// Stores no answers from now on, because this command may run for months.
+/// Stores no responses from now on, because this command may run for months.
 pub(crate) fn hear_nothing() {
     *locked(&ANSWERS) = None;
 }
 
-/// Takes the answers of one kind, and drops the others: they belong to preparatory calls.
+/// Takes the responses of one kind, and drops the others: they belong to preparatory calls.
 fn take_answers(message: &str) -> Vec<Vec<u8>> {
     let all = locked(&ANSWERS).as_mut().map(std::mem::take).unwrap_or_default();
     all.into_iter().filter(|(kind, _)| *kind == message).map(|(_, answer)| answer).collect()
 }
 
-/// Shows the answer `A` about one thing. `-o name` prints `name`.
+/// Shows the response `A` about one thing. `-o name` prints `name`.
 pub(crate) fn show<A: Message + Name>(name: impl fmt::Display, table: impl FnOnce()) -> Done {
     show_value(name, answer::<A>, table)
 }
@@ -122,7 +122,7 @@ pub(crate) fn show_document(name: impl fmt::Display, document: Value, table: imp
     show_value(name, || Ok(document), table)
 }
 
-/// Like [`show`], but the table has every field of the answer.
+/// Like [`show`], but the table has every field of the response.
 pub(crate) fn show_fields<A: Message + Name>(name: impl fmt::Display) -> Done {
     let (kind, answer) = (descriptor::<A>()?, answer::<A>()?);
     let facts = fields(&kind, &answer);
@@ -180,7 +180,7 @@ fn show_value(
     Ok(ExitCode::SUCCESS)
 }
 
-/// Shows an answer without a table or a name: then it is printed as JSON.
+/// Shows a response without a table or a name: then it is printed as JSON.
 pub(crate) fn show_json(answer: &Value) -> Done {
     print(answer);
     Ok(ExitCode::SUCCESS)
@@ -212,7 +212,7 @@ pub(crate) fn change(
     Ok(())
 }
 
-/// Shows the items of the answer `A`, with a row for each. The headings are separated by commas.
+/// Shows the items of the response `A`, with a row for each. The headings are separated by commas.
 /// The first cell of a row is the name of the item.
 pub(crate) fn list<A: Message + Name, T>(items: &[T], headings: &str, row: impl Fn(&T) -> Vec<String>) -> Done {
     let rows: Vec<_> = items.iter().map(row).collect();
@@ -220,7 +220,7 @@ pub(crate) fn list<A: Message + Name, T>(items: &[T], headings: &str, row: impl 
     list_names::<A>(&names, || print_table(headings, rows))
 }
 
-/// Shows the items of the answer `A`, which may have had several pages. `names` has the names of
+/// Shows the items of the response `A`, which may have had several pages. `names` has the names of
 /// the items to show.
 pub(crate) fn list_names<A: Message + Name>(names: &[impl AsRef<[u8]>], table: impl FnOnce()) -> Done {
     match output() {
@@ -263,12 +263,12 @@ fn print(document: &Value) {
     }
 }
 
-/// The answer `A`. All pages of a list become one answer.
+/// The response `A`. All pages of a list become one response.
 pub(crate) fn answer<A: Message + Name>() -> Result<Value, Failure> {
     value_of::<A>(&take_answers(A::NAME))
 }
 
-/// The newest answer `A` of a stream.
+/// The newest response `A` of a stream.
 pub(crate) fn newest<A: Message + Name>() -> Result<Value, Failure> {
     let all = take_answers(A::NAME);
     value_of::<A>(&all[all.len().saturating_sub(1)..])
@@ -299,7 +299,7 @@ fn descriptor<A: Name>() -> Result<MessageDescriptor, Failure> {
 }
 
 fn unreadable(error: &dyn fmt::Display) -> Failure {
-    Failure::new(exit::FAILURE, format!("the answer cannot be printed: {error}"))
+    Failure::new(exit::FAILURE, format!("the response cannot be printed: {error}"))
 }
 
 // ---- YAML ----

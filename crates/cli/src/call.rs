@@ -1,5 +1,5 @@
 //! `tenure call`: makes any call of the HTTP API with the endpoints and the login of this command
-//! line, and prints the answer. `tenure txn` does the same for a transaction, with a table.
+//! line, and prints the response. `tenure txn` does the same for a transaction, with a table.
 //!
 //! The calls and their fields come from the description of the API, so new calls need no code here.
 
@@ -40,7 +40,7 @@ struct Call {
     method: MethodDescriptor,
 }
 
-/// All calls of the native API that have one answer, sorted by name.
+/// All calls of the native API that have one response, sorted by name.
 fn calls() -> Vec<Call> {
     let pool = json::descriptors();
     let methods = pool.services().flat_map(|service| service.methods().collect::<Vec<_>>());
@@ -79,7 +79,7 @@ pub(crate) async fn run(common: &Common, args: CallArgs) -> Done {
     show_json(&make(common, name.trim_start_matches("/v1/"), &payload(args.request.into())?).await?)
 }
 
-/// Makes a call with a request in JSON. Returns the answer of the HTTP API.
+/// Makes a call with a request in JSON. Returns the response of the HTTP API.
 async fn make(common: &Common, name: &str, request: &[u8]) -> Result<Value, Failure> {
     let calls = calls();
     let Call { method, .. } = calls.iter().find(|call| call.name == name).ok_or_else(|| {
@@ -127,7 +127,7 @@ pub(crate) struct TxnArgs {
     file: PathBuf,
 }
 
-/// Runs a transaction. Prints the answer of each operation, and the compare that failed.
+/// Runs a transaction. Prints the response of each operation, and the compare that failed.
 pub(crate) async fn transact(common: &Common, args: TxnArgs) -> Done {
     let answer = make(common, "txn:run", &read_file(&args.file)?).await?;
     let succeeded = answer["succeeded"] == true;

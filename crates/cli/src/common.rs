@@ -233,7 +233,7 @@ pub(crate) fn found<T>(found: Option<T>, what: &str, name: impl fmt::Display) ->
     found.ok_or_else(|| Failure::new(exit::NOT_FOUND, format!("{what} `{name}` does not exist")))
 }
 
-/// The answer, or `None` if the thing does not exist.
+/// The response, or `None` if the thing does not exist.
 pub(crate) fn optional<T>(answer: Result<T, Error>) -> Result<Option<T>, Error> {
     match answer {
         Err(error) if error.code() == Some(Code::NotFound) => Ok(None),

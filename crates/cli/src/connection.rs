@@ -379,7 +379,7 @@ impl Common {
     }
 
     /// A client for a process that serves others. It does not report outages, because the callers
-    /// see them in their own answers.
+    /// see them in their own responses.
     pub(crate) fn quiet_client(&self, endpoints: &[String]) -> Result<Client, Failure> {
         Ok(Client::with_options(endpoints, self.options()?)?)
     }

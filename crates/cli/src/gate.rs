@@ -45,8 +45,8 @@ const UNKNOWN: &str = "needs-reconcile";
   tenure gate http://127.0.0.1:8000
   curl -H 'Idempotency-Key: 8f14e45f-ceea-467f' -d item=3 127.0.0.1:8080/orders
 
-Send the same request again: the application sees it once, and you get the same answer. \
-docs/gate.md describes how the gate treats each answer, and the settings file."
+Send the same request again: the application sees it once, and you get the same response. \
+docs/gate.md describes how the gate treats each response, and the settings file."
 )]
 pub(crate) struct GateArgs {
     #[command(subcommand)]
@@ -484,7 +484,7 @@ async fn requests(client: &Client, which: &Which, state: &str) -> Result<Vec<(Id
         let Some(whole) = optional(client.idempotent(&record.scope).get(&record.key).await)? else { continue };
         let answered = whole.checkpoints.iter().rfind(|point| point.name == ANSWER).map(|point| point.data.clone());
         let answered = whole.result.map(|result| result.status.to_string()).or(answered);
-        let answered = answered.unwrap_or_else(|| "no answer".to_owned());
+        let answered = answered.unwrap_or_else(|| "no response".to_owned());
         if which.answered.as_ref().is_none_or(|wanted| *wanted == answered) {
             open.push((record, answered));
         }

@@ -229,7 +229,7 @@ fn keys_of(records: &[Record]) -> Vec<&[u8]> {
     records.iter().map(|record| &record.key[..]).collect()
 }
 
-/// Shows an answer about one key.
+/// Shows a response about one key.
 fn show_key<A: Message + Name>(key: &[u8], table: impl FnOnce()) -> Done {
     if output() != Output::Name {
         return show::<A>("", table);

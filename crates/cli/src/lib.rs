@@ -198,7 +198,7 @@ server.")]
     ManPages { directory: PathBuf },
 }
 
-/// Commands without `--output`, because they print no answer of a server.
+/// Commands without `--output`, because they print no response of a server.
 const WITHOUT_OUTPUT: &str = "gate, gate list, gate get, gate delete, gate settle, \
     guard sql, guard file, serve, etcd, zookeeper, agent, tour, log show, log skip, log retry, completion, options, man-pages, member secret, \
     login, logout, context use, context put, context delete, \
@@ -253,7 +253,7 @@ pub fn main() -> ExitCode {
     done.unwrap_or_else(common::report)
 }
 
-/// Adds `--output` to the commands that print an answer. `path` leads to this one.
+/// Adds `--output` to the commands that print a response. `path` leads to this one.
 fn with_output(command: clap::Command, path: &str) -> clap::Command {
     let prints = !command.has_subcommands() || command.is_args_conflicts_with_subcommands_set();
     let command = command.mut_subcommands(|inner| {

@@ -409,7 +409,7 @@ async fn conclude(common: &Common, guard: LockGuard, lost_code: u8, ended: Ended
             return lost("before the command ended", &error, hint);
         }
         Ok(Err(error)) => err!("warning: {what} was not released ({error}); it ends after its ttl"),
-        Err(_) => err!("warning: {what} was not released (no answer); it ends after its ttl"),
+        Err(_) => err!("warning: {what} was not released (no response); it ends after its ttl"),
     }
     ended.done()
 }

@@ -180,7 +180,7 @@ async fn move_leader(common: &Common, member: Option<&str>) -> Done {
 }
 
 /// Sends a request to the first member that accepts a connection. It is never retried, because the
-/// change may have been made even if the answer was lost.
+/// change may have been made even if the response was lost.
 async fn call<Q: Method + 'static>(common: &Common, request: Q) -> Result<Q::Reply, Failure> {
     let (proof, (remote, channel)) = (common.proof().await?, common.connect(SERVER_WAIT).await?);
     let answer = tenure_client::grpc::call(channel, &proof, request).await;
@@ -206,7 +206,7 @@ fn refused(status: &tonic::Status) -> Failure {
         Code::ResourceExhausted => Failure::new(exit::QUOTA, message),
         // The request may have removed the member that received it, which then ends before it
         // answers.
-        Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without an answer: {message}"))
+        Code::Unknown => Failure::new(exit::UNAVAILABLE, format!("the connection ended without a response: {message}"))
             .hint("the change may have been made: check with `tenure member list`, and use another member with --endpoints"),
         Code::Unavailable | Code::Cancelled | Code::DeadlineExceeded => Failure::new(exit::UNAVAILABLE, message)
             .hint("changing members needs a majority of the voters: `tenure status` shows which are up, and `tenure member list` whether the change was made"),

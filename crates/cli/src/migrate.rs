@@ -328,7 +328,7 @@ impl Source {
             key: EVERYTHING.into(),
             range_end: EVERYTHING.into(),
             start_revision: from as i64,
-            // Otherwise an answer could exceed the size limit.
+            // Otherwise a response could exceed the size limit.
             fragment: true,
             ..Default::default()
         };
@@ -512,7 +512,7 @@ struct Changes {
 }
 
 impl Changes {
-    /// Applies the next answer of the watch. The future may be dropped while it waits.
+    /// Applies the next response of the watch. The future may be dropped while it waits.
     async fn next(&mut self, copy: &mut Imported) -> Result<Option<Ended>, Failure> {
         let mut answer = match self.answers.message().await {
             Ok(Some(answer)) => answer,

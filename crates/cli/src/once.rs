@@ -459,7 +459,7 @@ async fn once(common: &Common, args: OnceArgs) -> Done {
     };
     let mut signals = Signals::catch()?;
     let begun = match args.wait.is_zero() {
-        // Do not stop here at a signal: the answer comes soon, and may be a grant, which must be
+        // Do not stop here at a signal: the response comes soon, and may be a grant, which must be
         // released.
         true => begin().await,
         false => signals.or_end(begin()).await?,

@@ -187,7 +187,7 @@ pub(crate) struct ServeArgs {
     /// Size of the state above which finished work is deleted. History gets a quarter of it
     ///
     /// Finished work is: records of finished jobs, events of free locks, and the contents of old
-    /// answers. History is cut where it takes more than its quarter, whatever the rest needs.
+    /// responses. History is cut where it takes more than its quarter, whatever the rest needs.
     #[arg(long, env = "TENURE_MEMORY_SOFT_LIMIT", default_value = "3GiB", value_parser = bytes, value_name = "SIZE")]
     memory_soft_limit: u64,
     /// Size of the state above which it may not grow. Deleting, releasing and renewing still work
@@ -206,7 +206,7 @@ pub(crate) struct ServeArgs {
     /// Most keys that one transaction reads, in all its ranges and compares together
     #[arg(long, env = "TENURE_MAX_TXN_KEYS", default_value_t = 100_000, value_name = "N")]
     max_txn_keys: u64,
-    /// Largest answer to a transaction; a single range has no such limit
+    /// Largest response to a transaction; a single range has no such limit
     #[arg(long, env = "TENURE_MAX_TXN_ANSWER_BYTES", default_value = "32MiB", value_parser = bytes, value_name = "SIZE")]
     max_txn_answer_bytes: u64,
     /// Most watches and long polls at a time, including those of etcd's clients

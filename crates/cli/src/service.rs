@@ -224,8 +224,8 @@ pub(crate) async fn run(common: &Common, command: ServiceCommand) -> Done {
                 }
                 registered => Some(registered.map_err(|error| failure(&service, error))?),
             };
-            // Only after the answer. Otherwise, the instance could be registered, and no one would
-            // remove it.
+            // Only after the response. Otherwise, the instance could be registered, and no one
+            // would remove it.
             if let Err(stopped) = signals.or_end(std::future::ready(())).await {
                 if let Some(registered) = registered {
                     let _ = timeout(common.stretched(GOODBYE), leave(registered)).await;
@@ -323,7 +323,7 @@ async fn watch(registry: &Registry, filter: &Filter) -> Done {
     let mut cache = begin(follow).await?;
     loop {
         if output() != Output::Table {
-            // Programs get the answer to a new call.
+            // Programs get the response to a new call.
             begin(|| filter.find(registry)).await?;
         }
         change(&filter.service, answer::<v1::ServiceGetReply>, || print_instances(&cache.now()))?;
@@ -393,7 +393,7 @@ async fn run_registered(
         }
     };
     if timeout(common.stretched(GOODBYE), removal).await.is_err() {
-        err!("warning: the registration was not removed (no answer); it ends with its check or its ttl");
+        err!("warning: the registration was not removed (no response); it ends with its check or its ttl");
     }
     ended?.done()
 }

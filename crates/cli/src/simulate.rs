@@ -106,7 +106,7 @@ fn summary(args: &SimulateArgs, played: &Played, again: &str) -> Vec<String> {
     let calls = played.calls;
     vec![
         format!(
-            "{} calls were answered. {} were refused and changed nothing. {} had no answer, and may have been done or not.",
+            "{} calls were answered. {} were refused and changed nothing. {} had no response, and may have been done or not.",
             calls.answered, calls.refused, calls.unknown
         ),
         "No acknowledged write was lost, and no term had two leaders.".to_owned(),

@@ -211,7 +211,7 @@ async fn fetch(
 pub(crate) async fn in_time<T>(work: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, Failure> {
     match tokio::time::timeout(SILENCE, work).await {
         Ok(answer) => answer.map_err(|status| refused(&status)),
-        Err(_) => Err(Failure::new(exit::UNAVAILABLE, format!("no answer for {} s", SILENCE.as_secs()))),
+        Err(_) => Err(Failure::new(exit::UNAVAILABLE, format!("no response for {} s", SILENCE.as_secs()))),
     }
 }
 
@@ -219,7 +219,7 @@ fn refused(status: &tonic::Status) -> Failure {
     if let Some(denial) = grpc::denial(status) {
         return denial.into();
     }
-    // The answer of an etcd with authentication to a call without a login.
+    // The response of an etcd with authentication to a call without a login.
     if status.message().ends_with("user name is empty") {
         return Failure::new(exit::DENIED, "this cluster requires a login: specify a user")
             .hint("--user root asks for the password of root, and --password-file FILE reads it from a file");

@@ -1,6 +1,6 @@
 //! `tenure status`: the state of the cluster and of each member, at a glance.
 //!
-//! It queries every endpoint, and every member that the answers mention. If a member does not
+//! It queries every endpoint, and every member that the responses mention. If a member does not
 //! answer, its row shows what another member knows about it. Without a majority the first line
 //! reports that, and the exit code is the same as without a server.
 
@@ -17,7 +17,7 @@ use tenure_wire::tenure::v1::{self, StatusGetReply, StatusGetRequest};
 /// The time limit for members that are not on the command line.
 const OTHERS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// The answer of one endpoint.
+/// The response of one endpoint.
 struct Probe {
     endpoint: String,
     /// Empty if no member knows it.
@@ -134,7 +134,7 @@ fn print(view: &StatusGetReply, all: &[Probe]) {
     let ports = members.iter().filter_map(|member| Some((&member.name, answer_of(member)?.consul.as_ref()?)));
     print_consul(&ports.collect::<Vec<_>>());
     for probe in all.iter().filter(|probe| probe.answer.is_err() && !members.iter().any(|m| m.name == probe.name)) {
-        out!("{}: no answer ({})", probe.endpoint, probe.answer.as_ref().err().map_or("", String::as_str));
+        out!("{}: no response ({})", probe.endpoint, probe.answer.as_ref().err().map_or("", String::as_str));
     }
     for probe in all.iter().filter(|probe| probe.answer.as_ref().is_ok_and(is_other)) {
         out!(
@@ -289,7 +289,7 @@ pub(crate) fn size(bytes: u64) -> String {
     }
 }
 
-/// The answer of `GET /v1/status` at an endpoint, with the endpoint itself.
+/// The response of `GET /v1/status` at an endpoint, with the endpoint itself.
 fn document(probe: &Probe) -> Result<Value, Failure> {
     let mut document = match &probe.answer {
         Ok(answer) => value_of::<StatusGetReply>(&[answer.encode_to_vec()])?,

@@ -260,7 +260,7 @@ async fn quiz() -> Done {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Reads the number of an answer, and returns its index; `None` at the end of the input.
+/// Reads the number of a response, and returns its index; `None` at the end of the input.
 fn choose(answers: usize) -> Result<Option<usize>, Failure> {
     loop {
         let mut out = std::io::stdout();

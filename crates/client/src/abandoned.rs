@@ -1,4 +1,4 @@
-//! Requests whose caller may be dropped before the answer: for locks, reservations, attempts and
+//! Requests whose caller may be dropped before the response: for locks, reservations, attempts and
 //! jobs.
 //!
 //! An unnoticed grant would keep others waiting until its lease ends. So if the caller is dropped,
@@ -27,7 +27,7 @@ impl<T, G: FnOnce(BoxFuture<'static, T>)> Drop for Unfinished<T, G> {
     }
 }
 
-/// Makes a request. If the caller is dropped before the answer, `finish` gets the rest of the
+/// Makes a request. If the caller is dropped before the response, `finish` gets the rest of the
 /// request, and runs in the background.
 pub async fn finish_if_dropped<T, F>(
     client: &Client,
@@ -44,8 +44,8 @@ where
     answer
 }
 
-/// Makes a request that may grant something. If the caller is dropped before the answer, or the
-/// answer is lost, `give_back` gets the request, and runs in the background.
+/// Makes a request that may grant something. If the caller is dropped before the response, or the
+/// response is lost, `give_back` gets the request, and runs in the background.
 pub(crate) async fn give_back_if_lost<T, F>(
     client: &Client,
     request: impl Future<Output = Result<T, Error>> + Send + 'static,
@@ -64,7 +64,7 @@ where
     result
 }
 
-/// Repeats a call that undoes a grant, or finds one whose answer was lost, until it is answered.
+/// Repeats a call that undoes a grant, or finds one whose response was lost, until it is answered.
 pub(crate) async fn undo<T, Fut>(call: impl FnMut() -> Fut) -> Option<T>
 where
     Fut: Future<Output = Result<T, Error>>,

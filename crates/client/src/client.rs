@@ -3,7 +3,7 @@
 //! All tries of a change have the same request id, so it happens at most once. If a change was sent
 //! but never answered, the call ends with [`Error::Unknown`] instead of a plain failure.
 //!
-//! The server remembers the answers to a series of requests for ten minutes after the last one,
+//! The server remembers the responses to a series of requests for ten minutes after the last one,
 //! unless the client acknowledges them. So no call is retried for longer than [`RETRY_MAX`], which
 //! is half of that.
 
@@ -100,11 +100,11 @@ setters! { impl ClientOptions;
     /// only `https://` endpoints use TLS, with the certificate authorities of the system.
     fn tls(it, tls: TlsOptions) { it.tls = Some(tls) }
 
-    /// Until the first answer, calls fail quickly if all endpoints refuse connections or the
+    /// Until the first response, calls fail quickly if all endpoints refuse connections or the
     /// cluster has no majority, instead of retrying until the timeout. For commands on a terminal.
     fn fail_fast(it) { it.fail_fast = true }
 
-    /// Called with every answer to a call and every message of a watch: its name in `tenure.v1`,
+    /// Called with every response to a call and every message of a watch: its name in `tenure.v1`,
     /// and its encoded bytes. For programs that print answers unchanged.
     fn on_answer(it, listener: fn(&'static str, Vec<u8>)) { it.on_answer = Some(listener) }
 
@@ -427,7 +427,7 @@ impl Client {
     /// Logs in if necessary, and returns the login.
     async fn log_in(&self, until: Instant) -> Result<Proof, Error> {
         let log_in = || async {
-            let late = |_| Err(Error::Unavailable { why: "no answer to a login in time".to_owned() });
+            let late = |_| Err(Error::Unavailable { why: "no response to a login in time".to_owned() });
             timeout_at(until, self.inner.credentials.given()).await.unwrap_or_else(late)
         };
         Ok(self.while_unavailable(until, log_in).await?.proof)
@@ -506,7 +506,7 @@ impl Client {
                         tries.not_sent("no member took the connection in time");
                     } else {
                         self.inner.pipeline.suspect(sent_at);
-                        tries.lost("no answer in time".to_owned());
+                        tries.lost("no response in time".to_owned());
                     }
                     tries.silences += 1;
                     if tries.may_ask_another(self.inner.members.len()) {
@@ -515,7 +515,7 @@ impl Client {
                 }
             }
             self.no_member_answered(&tries.why);
-            // If the change may have been applied, use the whole time: only an answer shows the
+            // If the change may have been applied, use the whole time: only a response shows the
             // outcome.
             let unclear = tries.sent && plan.changes;
             let until =
@@ -570,7 +570,7 @@ impl Client {
     }
 
     /// Like `request_id`, for a change that may wait for others. While it waits, the server must
-    /// remember all later answers of its series, so waits have short series of their own.
+    /// remember all later responses of its series, so waits have short series of their own.
     pub(crate) fn wait_id(&self) -> Result<RequestId, Error> {
         self.inner.wait_ids.next()
     }
@@ -642,7 +642,7 @@ impl Client {
             let ask = |channel: Channel| {
                 let request = request.clone();
                 async move {
-                    // Not every answer has the cluster in the same place.
+                    // Not every response has the cluster in the same place.
                     match tokio::join!(self.ask(channel.clone(), path, request), self.wrong_cluster(channel)) {
                         (_, Some(why)) => Err(Error::Unavailable { why }),
                         (answer, None) => answer,
@@ -670,9 +670,9 @@ impl Client {
     where
         Fut: Future<Output = Result<T, Error>>,
     {
-        let (mut whys, mut last) = (Vec::new(), Error::Unavailable { why: "no answer in time".to_owned() });
+        let (mut whys, mut last) = (Vec::new(), Error::Unavailable { why: "no response in time".to_owned() });
         for (number, (remote, channel)) in self.members_in_turn() {
-            let late = |_| Err(Error::Unavailable { why: "no answer in time".to_owned() });
+            let late = |_| Err(Error::Unavailable { why: "no response in time".to_owned() });
             let asking = timeout_at(until.min(Instant::now() + self.share()), ask(channel.clone()));
             last = match asking.await.unwrap_or_else(late) {
                 Err(Error::Unavailable { why }) => {
@@ -783,10 +783,11 @@ fn third(timeout: Duration) -> Duration {
 pub(crate) struct Plan {
     /// The name of the call, for errors.
     pub(crate) what: &'static str,
-    /// If a change gets no answer, its outcome is unknown.
+    /// If a change gets no response, its outcome is unknown.
     pub(crate) changes: bool,
     pub(crate) until: Instant,
-    /// How long to wait for the answer to one try. `None` if the answer may take the whole time.
+    /// How long to wait for the response to one try. `None` if the response may take the whole
+    /// time.
     pub(crate) try_timeout: Option<Duration>,
     /// Never retry after a try that may have arrived: the caller has to find out the outcome.
     pub(crate) sent_once: bool,
@@ -799,7 +800,7 @@ struct Tries {
     sent: bool,
     /// How often a server answered that it has no majority.
     refusals: usize,
-    /// How many tries got no answer in time.
+    /// How many tries got no response in time.
     silences: usize,
     why: String,
     pause: Duration,
@@ -837,7 +838,7 @@ impl Tries {
     }
 
     /// The server refused this try. If an earlier one with the same id had been applied, the server
-    /// would have returned its remembered answer. So the refusal holds for all tries, unless the
+    /// would have returned its remembered response. So the refusal holds for all tries, unless the
     /// server may have forgotten that answer.
     fn refused(&self, mut problem: Problem) -> Error {
         if self.sent && self.plan.changes && hides_earlier_tries(problem.code) {
@@ -891,9 +892,9 @@ fn is_unavailable(error: &Error) -> bool {
     matches!(error, Error::Unavailable { .. }) || error.code() == Some(Code::NoQuorum)
 }
 
-/// The error for an answer of the wrong type.
+/// The error for a response of the wrong type.
 pub(crate) fn mismatched(what: &'static str) -> Error {
-    Error::Protocol(format!("the answer to `{what}` has the wrong type"))
+    Error::Protocol(format!("the response to `{what}` has the wrong type"))
 }
 
 #[cfg(test)]

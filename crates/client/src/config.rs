@@ -282,7 +282,7 @@ impl FollowConfig {
         };
         let version = match timeout(patience, client.read(get)).await {
             Ok(reply) => reply.and_then(|reply| reply.version.ok_or_else(|| mismatched("get config"))),
-            Err(_) => Err(Error::Unavailable { why: format!("no answer within {patience:?}") }),
+            Err(_) => Err(Error::Unavailable { why: format!("no response within {patience:?}") }),
         };
         let version = version.map(ConfigVersion::from);
         let (value, version, stale) = match (version.map(|version| (read(&version.content), version)), stored) {

@@ -1,7 +1,7 @@
 //! Counters and sequences.
 //!
-//! An addition happens at most once, even if its answer is lost. Each number of a sequence goes to
-//! only one caller. There may be gaps, because the numbers of a process that died are lost.
+//! An addition happens at most once, even if its response is lost. Each number of a sequence goes
+//! to only one caller. There may be gaps, because the numbers of a process that died are lost.
 
 use std::ops::RangeInclusive;
 

@@ -199,7 +199,7 @@ impl Shared {
                 last = match timeout(TRY_TIME, grpc::call(channel.clone(), &proof, request.clone())).await {
                     Ok(Ok(reply)) => return Ok(Some((bearer(&reply.token)?, Duration::from_millis(reply.ttl_ms)))),
                     Ok(Err(status)) => of_read(&status),
-                    Err(_) => Error::Unavailable { why: "no answer to a login in time".to_owned() },
+                    Err(_) => Error::Unavailable { why: "no response to a login in time".to_owned() },
                 };
                 if let Error::Unavailable { why } = last {
                     last = Error::Unavailable { why: remote.failure(why) };

@@ -21,12 +21,12 @@ pub enum Error {
     /// The server refused the request. Nothing changed, unless [`Error::outcome`] says otherwise.
     #[error("{0}")]
     Refused(Box<Problem>),
-    /// The request was sent, but no answer came. It may have happened, or may still happen.
-    #[error("no answer to `{request}`, its outcome is unknown: {why}")]
+    /// The request was sent, but no response came. It may have happened, or may still happen.
+    #[error("no response to `{request}`, its outcome is unknown: {why}")]
     Unknown {
         /// The name of the call.
         request: &'static str,
-        /// What happened instead of an answer.
+        /// What happened instead of a response.
         why: String,
     },
     /// The members were reached, but could not apply the request. Nothing changed.
@@ -49,7 +49,7 @@ pub enum Error {
     /// An argument is invalid. Nothing was sent.
     #[error("{0}")]
     Invalid(String),
-    /// This client does not understand the answer of the server.
+    /// This client does not understand the response of the server.
     #[error("unexpected answer: {0}")]
     Protocol(String),
 }
@@ -62,7 +62,7 @@ pub enum Outcome {
     NotApplied,
     /// It may have happened.
     Unknown,
-    /// It happened, but its answer is no longer stored.
+    /// It happened, but its response is no longer stored.
     Applied,
 }
 

@@ -1,7 +1,7 @@
 //! Runs a connection and everything that uses it in one task.
 //!
 //! Everything that `work` spawns through the executor is polled by the task of `work`. If one part
-//! makes another one ready, that one runs in the same turn. With a task for each part, an answer
+//! makes another one ready, that one runs in the same turn. With a task for each part, a response
 //! would pass the scheduler five times before the next request is sent, and a runtime with several
 //! threads would wake another thread each time. That took a quarter of the processor time of a
 //! single caller.

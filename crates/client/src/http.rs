@@ -184,7 +184,7 @@ pub fn call_status(headers: &HeaderMap) -> Option<StatusCode> {
         // INVALID_ARGUMENT, OUT_OF_RANGE.
         b"3" | b"11" => StatusCode::BAD_REQUEST,
         b"5" => StatusCode::NOT_FOUND,
-        // ALREADY_EXISTS: the same call would get the same answer again.
+        // ALREADY_EXISTS: the same call would get the same response again.
         b"6" => StatusCode::UNPROCESSABLE_ENTITY,
         b"7" => StatusCode::FORBIDDEN,
         b"8" => StatusCode::TOO_MANY_REQUESTS,
@@ -209,7 +209,7 @@ pub fn is_login(path: &str) -> bool {
     LOGINS.contains(&name) || (name == "token" && gives_tokens)
 }
 
-/// True if an answer redirects to a login page, which means that nothing was done.
+/// True if a response redirects to a login page, which means that nothing was done.
 #[must_use]
 pub fn leads_to_login(answer: &http::response::Parts) -> bool {
     let target = answer.headers.get(LOCATION).filter(|_| answer.status.is_redirection());

@@ -39,7 +39,7 @@ pub const BODY_BYTES_MAX: usize = 256 << 10;
 pub const FOREVER: Duration = Duration::from_millis(3_155_760_000_000);
 /// The shortest lease of an attempt.
 const TTL_MIN: Duration = Duration::from_secs(1);
-/// Pause before a new wait if the answer to the last one was lost.
+/// Pause before a new wait if the response to the last one was lost.
 const AGAIN: Duration = Duration::from_millis(300);
 
 /// Returns the key of one step of a larger operation. It is the same for each attempt, and
@@ -415,7 +415,7 @@ impl Idempotent {
         if begin.wait_ms == 0 { self.begin_at_once(begin).await } else { self.begin_or_wait(begin).await }
     }
 
-    /// Begins under a request id: if the answer is lost, the same request gets it again.
+    /// Begins under a request id: if the response is lost, the same request gets it again.
     async fn begin_at_once(&self, begin: v1::IdempotencyBeginRequest) -> Result<Begun, Error> {
         let (records, id) = (self.clone(), Arc::new(self.client.request_id()?));
         let send = move || {
@@ -438,7 +438,7 @@ impl Idempotent {
 
     /// Begins under the name of a waiter, with which the wait can be taken back. It has no request
     /// id, so the service also takes it back when the connection ends: a process that is killed
-    /// while it waits gets no attempt. If an answer is lost, a new wait begins.
+    /// while it waits gets no attempt. If a response is lost, a new wait begins.
     async fn begin_or_wait(&self, mut begin: v1::IdempotencyBeginRequest) -> Result<Begun, Error> {
         let end = Instant::now() + Duration::from_millis(begin.wait_ms);
         loop {
@@ -474,7 +474,7 @@ impl Idempotent {
             Some(Begin::Granted(granted)) => Ok(Begun::Granted(self.granted(&key, sent, granted).await?)),
             Some(Begin::InFlight(flight)) => Ok(Begun::InFlight(flight.into())),
             Some(Begin::Replay(replay)) => Ok(Begun::Replay(replay.into())),
-            None => Err(Error::Protocol("the answer has no result".to_owned())),
+            None => Err(Error::Protocol("the response has no result".to_owned())),
         }
     }
 

@@ -176,14 +176,14 @@ pub struct Put<'a> {
 }
 
 mirror! {
-    /// The answer to a write.
+    /// The response to a write.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct PutReply from reply: v1::PutReply {
         /// The revision of the commit, which is the key's new `mod_revision`.
         pub revision: u64 = revision(reply.header.as_ref()),
         /// The previous record, if it was requested and the key existed.
         pub prev: Option<Record>,
-        /// An earlier try of this call has succeeded, but its answer was lost.
+        /// An earlier try of this call has succeeded, but its response was lost.
         pub replayed: bool = replayed(reply.header.as_ref()),
     }
 }
@@ -229,7 +229,7 @@ pub struct Delete<'a> {
 }
 
 mirror! {
-    /// The answer to a deletion.
+    /// The response to a deletion.
     #[derive(Clone, Debug, Default, PartialEq, Eq)]
     pub struct DeleteReply from reply: v1::DeleteReply {
         /// The revision of the commit, or the current one if nothing was deleted.
@@ -238,7 +238,7 @@ mirror! {
         pub deleted: u64,
         /// The deleted records, if they were requested.
         pub prev: Vec<Record>,
-        /// An earlier try of this call has succeeded, but its answer was lost.
+        /// An earlier try of this call has succeeded, but its response was lost.
         pub replayed: bool = replayed(reply.header.as_ref()),
     }
 }
@@ -293,7 +293,7 @@ mirror! {
         /// The start of the next page. Empty if this is the last one.
         pub next: Bytes,
         /// For a read that may be [`stale`](Range::stale): its largest possible age, without the
-        /// travel time of the answer. `None` if unknown, because the member has reached no other
+        /// travel time of the response. `None` if unknown, because the member has reached no other
         /// since it started. Zero for other reads.
         pub age: Option<Duration> =
             Some(reply.header.map_or(0, |header| header.stale_ms)).filter(|ms| *ms != u64::MAX),

@@ -3,7 +3,7 @@
 //! - The deadline is `sent + ttl * 99 % - margin`. `sent` is the moment when the client sent the
 //!   *first* try of its last successful renewal. The server starts to count later, so it never ends
 //!   the session before the deadline.
-//! - A lost lease stays lost, even if an answer arrives afterwards.
+//! - A lost lease stays lost, even if a response arrives afterwards.
 //! - Callers pass the time with each call. So a process that was frozen notices at its next call
 //!   that the deadline has passed, even if no timer has run.
 //!
@@ -137,7 +137,7 @@ impl Lease {
     /// A lease that the server has granted. `first_sent` is when the first try of the request was
     /// sent.
     ///
-    /// This is important if a retry got the remembered answer: the TTL has been running since the
+    /// This is important if a retry got the remembered response: the TTL has been running since the
     /// first try.
     #[must_use]
     pub fn granted(timing: LeaseTiming, first_sent: BootTime) -> Self {
@@ -185,8 +185,8 @@ impl Lease {
         self.lost.clone().map_or(Ok(()), Err)
     }
 
-    /// Processes the answer to a renewal whose first try was sent at `first_sent`. An answer after
-    /// the deadline has no effect.
+    /// Processes the response to a renewal whose first try was sent at `first_sent`. A response
+    /// after the deadline has no effect.
     pub fn renewed(&mut self, first_sent: BootTime, ttl: Duration, now: BootTime) -> LeaseState {
         if self.state(now) == LeaseState::Lost || first_sent < self.sent {
             return self.state(now);
@@ -249,8 +249,8 @@ mod tests {
 
     #[test]
     fn d1_a_replayed_create_does_not_lengthen_the_deadline() {
-        // The first try at 0 got no answer. The second one at 3 s got the remembered answer, but
-        // the TTL has been running since 0.
+        // The first try at 0 got no response. The second one at 3 s got the remembered response,
+        // but the TTL has been running since 0.
         let lease = lease(15_000, 0);
         assert_eq!(lease.deadline(), at(13_350));
     }

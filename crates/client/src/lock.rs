@@ -225,7 +225,7 @@ async fn acquire(waiter: &Waiter, many: bool) -> Result<v1::LockAcquireReply, Er
     use v1::lock_acquire_many_request::Wait as WaitForAll;
     let (client, one) = (&waiter.core.client, waiter.request.clone());
     let plan = match one.wait {
-        // The service ends the wait. The client adds its usual timeout for the answer.
+        // The service ends the wait. The client adds its usual timeout for the response.
         Some(Wait::WaitMs(ms)) => client.patient_plan::<v1::LockAcquireRequest>(Duration::from_millis(ms)),
         Some(Wait::Forever(_)) => client.patient_plan::<v1::LockAcquireRequest>(Duration::MAX),
         None => client.plan::<v1::LockAcquireRequest>(),
@@ -317,7 +317,7 @@ struct Release {
     owner: String,
     token: u64,
     /// The names that are not released yet. Each has one request id for all tries: an owner may
-    /// hold a lock several times under one token, so a release must not count twice if its answer
+    /// hold a lock several times under one token, so a release must not count twice if its response
     /// is lost.
     left: Vec<(String, Option<RequestId>)>,
 }

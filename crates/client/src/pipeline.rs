@@ -1,9 +1,9 @@
 //! The pipeline: one connection that all tasks share, with many requests in each message.
 //!
 //! Requests that arrive while a message is being written are sent together in the next one. Each
-//! caller learns what happened: it gets an answer, or its request was never sent, or the connection
-//! broke after it was sent. Nothing is repeated here, because only `client.rs` knows the request
-//! ids.
+//! caller learns what happened: it gets a response, or its request was never sent, or the
+//! connection broke after it was sent. Nothing is repeated here, because only `client.rs` knows the
+//! request ids.
 //!
 //! If a request times out and nothing else arrives, the connection is given up. Once the client has
 //! chosen a cluster, it ignores members of other clusters.
@@ -46,7 +46,7 @@ const PATIENCE_MAX: u32 = 8;
 pub(crate) const SPLIT: &str = "two clusters have two owners of one lock. Stop that member and add it with \
                                 `tenure member replace`. If the whole cluster is new, restart this program";
 
-/// Why a request got no answer.
+/// Why a request got no response.
 #[derive(Clone, Debug)]
 pub(crate) enum Undelivered {
     /// It never left this process.
@@ -86,7 +86,7 @@ pub(crate) struct Call {
     pub(crate) waits: bool,
 }
 
-/// An answer, and the number of its connection.
+/// A response, and the number of its connection.
 #[derive(Debug)]
 pub(crate) struct Answer {
     pub(crate) result: Result<Bytes, v1::Error>,
@@ -312,7 +312,7 @@ impl Dispatcher {
                 Ok(Err(error)) => failures.push(format!("{endpoint}: {}", error.why())),
                 Err(_) => {
                     slow += 1;
-                    failures.push(format!("{endpoint}: no answer within {:?}", self.patience));
+                    failures.push(format!("{endpoint}: no response within {:?}", self.patience));
                 }
             }
             self.next += 1;
@@ -348,7 +348,7 @@ impl Dispatcher {
                     if taken == 0 {
                         return;
                     }
-                    // Callers that got their answers together will send their next requests
+                    // Callers that got their responses together will send their next requests
                     // together. Let them run first, and send one message.
                     if state.woken > 1 {
                         tokio::task::yield_now().await;
@@ -383,7 +383,7 @@ struct Open {
     waits: usize,
     /// Requests with a number that are not in a message yet.
     unsent: Vec<v1::Request>,
-    /// Number of callers that got an answer with the last message.
+    /// Number of callers that got a response with the last message.
     woken: usize,
 }
 
@@ -404,7 +404,7 @@ impl Open {
     /// with that command stay in the list, and use the next connection.
     fn take(&mut self, commands: &mut Vec<Command>) -> Result<(), String> {
         let why = commands.iter().find_map(|command| match command {
-            Command::Suspect(sent) if self.last_reply < *sent => Some("no answer in time"),
+            Command::Suspect(sent) if self.last_reply < *sent => Some("no response in time"),
             Command::Leave(link) if *link == self.link => Some("the member cannot serve"),
             _ => None,
         });
@@ -457,9 +457,9 @@ impl Open {
             let outcome = match reply.result {
                 Some(v1::reply::Result::Message(message)) => Ok(Answer { result: Ok(message), link }),
                 Some(v1::reply::Result::Error(error)) => Ok(Answer { result: Err(error), link }),
-                None => Err(Undelivered::Broken("this client does not know the type of the answer".to_owned())),
+                None => Err(Undelivered::Broken("this client does not know the type of the response".to_owned())),
             };
-            // If the caller has given up, the answer is dropped.
+            // If the caller has given up, the response is dropped.
             let _ = answer.send(outcome);
         }
     }

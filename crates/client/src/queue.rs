@@ -7,7 +7,7 @@
 //! suspension. After it, [`Delivery::check`] fails, even if the server would still accept the
 //! delivery.
 //!
-//! A job may run twice: an answer may be lost, and a worker may be frozen while another one takes
+//! A job may run twice: a response may be lost, and a worker may be frozen while another one takes
 //! over. So let other systems check the token of the delivery, or use an idempotency record
 //! ([`Client::idempotent`]).
 
@@ -158,7 +158,7 @@ setters! { impl Receive;
     /// same time, because the visibility of all of them starts at once.
     fn max(it, max: u32) { it.request.max = Some(max) }
 
-    /// Waits up to 20 s for a job. If this is dropped before the answer, the wait ends, and jobs
+    /// Waits up to 20 s for a job. If this is dropped before the response, the wait ends, and jobs
     /// that were already sent are released.
     fn wait(it, wait: Duration) { it.request.wait_ms = millis(wait.min(WAIT_MAX)) }
 
@@ -178,8 +178,8 @@ impl Receive {
         let client = &self.client;
         let plan = client.patient_plan::<v1::ReceiveRequest>(Duration::from_millis(self.request.wait_ms));
         let sent = BootTime::now();
-        // This has no request id, because the server would remember the answer for minutes. If an
-        // answer is lost, its jobs are delivered again after their visibility.
+        // This has no request id, because the server would remember the response for minutes. If a
+        // response is lost, its jobs are delivered again after their visibility.
         let reply = if self.acks.is_empty() {
             client.change_raw(plan, self.request).await?
         } else {
@@ -226,7 +226,7 @@ async fn give_up(client: Client, receiver: String, receiving: BoxFuture<'static,
     }
 }
 
-/// Ends the wait of a receiver, which then gets its answer.
+/// Ends the wait of a receiver, which then gets its response.
 pub(crate) async fn leave(client: &Client, receiver: &str) -> Result<v1::LeaveReply, Error> {
     let request = v1::LeaveRequest { receiver: receiver.to_owned(), ..Default::default() };
     client.change_raw(client.plan::<v1::LeaveRequest>(), request).await

@@ -356,8 +356,8 @@ struct Core {
     /// The health that heartbeats send.
     health: watch::Sender<(Health, String)>,
     replaced: watch::Sender<bool>,
-    /// The request id of a repeated registration without an answer, and when it was sent. A retry
-    /// with this id gets the first answer. Without it, the registration would look like one of
+    /// The request id of a repeated registration without a response, and when it was sent. A retry
+    /// with this id gets the first response. Without it, the registration would look like one of
     /// another process.
     unanswered: Mutex<Option<(Arc<RequestId>, Instant)>>,
 }
@@ -522,7 +522,7 @@ impl Core {
         }
     }
 
-    /// Repeats a registration without an answer. Returns false if another process has replaced it.
+    /// Repeats a registration without a response. Returns false if another process has replaced it.
     async fn is_settled(&self) -> Result<bool, Error> {
         if self.unanswered().is_some() { self.again().await } else { Ok(true) }
     }
@@ -571,7 +571,7 @@ async fn keep(core: Arc<Core>, every: Duration, beats: bool) {
                 tracing::warn!(%error, instance = core.request.instance, "could not keep a registration")
             }
             Err(_) => {
-                tracing::warn!(instance = core.request.instance, "could not keep a registration: no answer in time")
+                tracing::warn!(instance = core.request.instance, "could not keep a registration: no response in time")
             }
         }
     }

@@ -1,11 +1,11 @@
-//! Request ids, under which the server remembers its answers. So it answers a retry without
+//! Request ids, under which the server remembers its responses. So it answers a retry without
 //! repeating the change.
 //!
 //! A client numbers its changes in series. No id is used for two requests. Each request contains
-//! `acked_below`: the server may forget the answers to all requests with lower numbers. So
-//! `acked_below` never passes a request whose answer may still be needed. An old open request does
-//! not block the others: the next series begins. Requests that may wait have their own series, so a
-//! wait of some hours makes the server remember at most [`WAITS_SPAN`] later answers.
+//! `acked_below`: the server may forget the responses to all requests with lower numbers. So
+//! `acked_below` never passes a request whose response may still be needed. An old open request
+//! does not block the others: the next series begins. Requests that may wait have their own series,
+//! so a wait of some hours makes the server remember at most [`WAITS_SPAN`] later responses.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,7 +19,7 @@ use crate::error::Error;
 pub(crate) const OPEN_MAX: usize = 1_000;
 
 /// The same for requests that wait. The server remembers all answers after the oldest open one, so
-/// each long wait costs it up to this many answers.
+/// each long wait costs it up to this many responses.
 pub(crate) const WAITS_SPAN: usize = 64;
 
 /// The numbers of one series.
@@ -46,8 +46,8 @@ impl Sequence {
         Some(seq)
     }
 
-    /// Closes a request, because its answer has arrived, or because no caller needs it and it will
-    /// never be sent again.
+    /// Closes a request, because its response has arrived, or because no caller needs it and it
+    /// will never be sent again.
     fn done(&mut self, seq: u64) {
         self.open.remove(&seq);
     }
@@ -98,7 +98,7 @@ impl RequestIds {
     }
 }
 
-/// The id of a change. Drop it after the last try, so that the server may forget the answer.
+/// The id of a change. Drop it after the last try, so that the server may forget the response.
 #[derive(Debug)]
 pub(crate) struct RequestId {
     series: Arc<Series>,

@@ -111,7 +111,7 @@ async fn cancel(client: &Client, request: &v1::ReserveRequest) -> Result<(), Err
         return Ok(());
     }
     // The request was granted or refused, or has not arrived. Repeating it under the same id shows
-    // the answer. A grant is then cancelled.
+    // the response. A grant is then cancelled.
     let grant = match client.change_raw(client.plan::<v1::ReserveRequest>(), request.clone()).await {
         // These errors are retryable, but there is nothing to cancel.
         Err(error) if matches!(error.code(), Some(Code::Held | Code::TimeoutWaiting)) => return Ok(()),

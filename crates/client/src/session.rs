@@ -77,7 +77,7 @@ setters! { impl CreateSession<'_>;
 impl CreateSession<'_> {
     async fn run(self) -> Result<Session, Error> {
         let Self { client, request, margin } = self;
-        // Read the clock before the first try. A retry may get the remembered answer, and the TTL
+        // Read the clock before the first try. A retry may get the remembered response, and the TTL
         // has been running since the first try.
         let first_sent = BootTime::now();
         let reply = client.change(request).await?;
@@ -141,7 +141,7 @@ impl Session {
         });
         let _keeper = AbortOnDropHandle::new(tokio::spawn(keep(Arc::clone(&core))));
         let session = Self { owner: Arc::new(Owner { core, _keeper, end_on_drop: AtomicBool::new(true) }) };
-        // If the answer took longer than the TTL, the session is already over.
+        // If the response took longer than the TTL, the session is already over.
         session.check().map(|()| session.clone())
     }
 
@@ -360,7 +360,7 @@ async fn renew_forever(core: &Core) {
                 sleep((timing.ttl() / 30).clamp(Duration::from_millis(20), Duration::from_millis(500))).await;
             }
             Err(_) => {
-                tracing::debug!(session = core.id, "a renewal got no answer");
+                tracing::debug!(session = core.id, "a renewal got no response");
                 core.client.suspect(sent_at);
             }
         }

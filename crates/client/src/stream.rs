@@ -183,7 +183,7 @@ impl<Q: Followed> Stream<Q> {
                     Err(error) if self.logs_in_again(&error).await => return Ok(None),
                     Err(error) => return Err(error),
                 },
-                Err(_) => format!("no answer within {limit:?}"),
+                Err(_) => format!("no response within {limit:?}"),
             });
         }
         self.client.no_member_answered(&why);

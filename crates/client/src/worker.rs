@@ -201,7 +201,7 @@ impl Work {
         let mut done = WorkDone::default();
         let mut pause = PAUSE_MIN;
         let mut receive = self.receive.clone();
-        // A new call replaces one whose answer was lost.
+        // A new call replaces one whose response was lost.
         receive.request.receiver = random_name()?;
         // The next call acknowledges this job.
         let mut finished: Option<Arc<Delivery>> = None;

@@ -84,7 +84,7 @@ enum Act {
     /// Answers after this time.
     Late(Duration, Reply),
     Silence,
-    /// Closes the connection without an answer.
+    /// Closes the connection without a response.
     Break,
 }
 
@@ -188,7 +188,7 @@ fn unreachable() -> (SocketAddr, TcpSocket) {
     (socket.local_addr().unwrap(), socket)
 }
 
-/// Serves calls that do not use the pipeline. `script` returns the first answer for the path of a
+/// Serves calls that do not use the pipeline. `script` returns the first response for the path of a
 /// method, or `None` to break the connection. Streams stay open.
 async fn serve_paths(script: fn(&str) -> Option<Bytes>) -> SocketAddr {
     serve_paths_on(TcpListener::bind("127.0.0.1:0").await.unwrap(), script)
@@ -223,7 +223,7 @@ fn serve_paths_on(listener: TcpListener, script: fn(&str) -> Option<Bytes>) -> S
     address
 }
 
-/// The answers of a healthy member.
+/// The responses of a healthy member.
 fn live(path: &str) -> Option<Bytes> {
     Some(match path {
         "/tenure.v1.Watches/Watch" => frame(&v1::WatchReply { resume: "7".to_owned(), ..Default::default() }),
@@ -279,7 +279,7 @@ async fn a_stream_that_is_refused_at_once_reports_the_refusal() {
             tokio::spawn(async move {
                 let mut connection = h2::server::handshake(socket).await.unwrap();
                 while let Some(Ok((request, mut respond))) = connection.accept().await {
-                    // The client sends its request when it also has the answer about the status.
+                    // The client sends its request when it also has the response about the status.
                     let delay = if request.uri().path().ends_with("/Stream") { 0 } else { 20 };
                     tokio::spawn(async move {
                         tokio::time::sleep(Duration::from_millis(delay)).await;
@@ -387,7 +387,7 @@ async fn a_network_slower_than_the_connect_timeout_gets_more_time() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     tokio::spawn(async move {
-        // The client gives up before it gets an answer.
+        // The client gives up before it gets a response.
         let _first = listener.accept().await.unwrap();
         while let Ok((socket, _)) = listener.accept().await {
             let script: Script = Arc::new(Mutex::new(|_: Call| Act::Answer(put_reply(7, false))));
@@ -430,7 +430,7 @@ async fn a_refusal_carries_its_facts() {
 #[tokio::test]
 async fn many_callers_share_a_stream_and_each_gets_its_own_answer() {
     let address = serve(|call| match call {
-        // Answers out of order. Each answer contains its key.
+        // Answers out of order. Each response contains its key.
         Call::Get(get) => {
             let number: u64 = std::str::from_utf8(&get.key_bytes).unwrap().parse().unwrap();
             let record = v1::Record { key: number.to_string(), mod_revision: number, ..Default::default() };
@@ -460,7 +460,7 @@ async fn a_replayed_create_does_not_lengthen_the_deadline() {
     let seen = Arc::clone(&first_try);
     let address = serve(move |call| match call {
         Call::SessionCreate(_) if seen.lock().unwrap().is_some() => Act::Answer(created(TTL_MS)),
-        // The first try was accepted, and its answer is lost.
+        // The first try was accepted, and its response is lost.
         Call::SessionCreate(_) => {
             *seen.lock().unwrap() = Some(BootTime::now());
             Act::Silence
@@ -528,7 +528,7 @@ async fn renewals_keep_a_session_and_the_word_of_the_service_ends_it() {
     assert!(lived > Duration::from_millis(5_340), "it has outlived its first deadline: {lived:?}");
 }
 
-/// The grant arrives only in the answer to the cancellation.
+/// The grant arrives only in the response to the cancellation.
 #[tokio::test]
 async fn a_grant_to_a_caller_that_left_is_given_back() {
     let (acquire_sent, mut acquires) = mpsc::unbounded_channel();
@@ -687,8 +687,8 @@ async fn settings_begin_with_their_default_where_nobody_has_others() {
     assert_eq!((settings.get().as_slice(), settings.is_stale()), (b"10".as_slice(), true));
 }
 
-/// A registration expires, and is repeated without an answer. The next retry with the same id finds
-/// it, so the client does not think that it belongs to another process.
+/// A registration expires, and is repeated without a response. The next retry with the same id
+/// finds it, so the client does not think that it belongs to another process.
 #[tokio::test]
 async fn a_registration_made_anew_without_an_answer_is_not_taken_for_somebody_elses() {
     let registered = Arc::new(Mutex::new(Vec::new()));
@@ -765,7 +765,7 @@ async fn work_whose_outcome_is_unknown_is_not_free_for_the_next_caller() {
     })
     .await;
     let records = client(&[address], LONG_MS).idempotent("");
-    let unknown = || Error::Unknown { request: "put", why: "no answer".to_owned() };
+    let unknown = || Error::Unknown { request: "put", why: "no response".to_owned() };
     let failures: [(Failure, How); 3] = [
         (unknown().into(), How::Unknown(true)),
         (NotSent(unknown()).into(), How::Unknown(true)),

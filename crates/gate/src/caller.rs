@@ -1,11 +1,11 @@
-//! Identifies the caller of a request, so that no caller gets the answer of another.
+//! Identifies the caller of a request, so that no caller gets the response of another.
 //!
 //! The application checks passwords and signatures, not the gate. So the gate uses two properties
 //! of a caller:
 //!
 //! - The *name* comes from the credentials: the user of a Basic login, the issuer and subject of a
 //!   JWT, or a header from a proxy. A key belongs to a name.
-//! - The *proof* is a digest of the credentials. A stored answer only goes to a caller with the
+//! - The *proof* is a digest of the credentials. A stored response only goes to a caller with the
 //!   proof of the first request, or to a caller that the application has just accepted
 //!   ([`check`](crate::config::Route::check)).
 //!
@@ -99,7 +99,7 @@ impl Caller {
                 let cookie = cookies(headers, |given| given == name);
                 return Self::new(cookie.is_empty().then(|| GUEST.to_owned()), cookie.as_bytes());
             }
-            // Each try may have a new signature, and the answer is not confidential.
+            // Each try may have a new signature, and the response is not confidential.
             None if route.profile == Profile::Webhook => return Self::new(Some("webhook".to_owned()), b""),
             Some(config::Caller::Check(_)) | None => {}
         }

@@ -66,12 +66,12 @@ pub struct Route {
     /// `match`.
     pub required: bool,
     /// Whether to ignore the keys of requests. This is the default for logins, because a login may
-    /// run again, and its answer is a secret.
+    /// run again, and its response is a secret.
     pub ignore_key: Option<bool>,
-    /// How long a repeat waits for the answer of the first request.
+    /// How long a repeat waits for the response of the first request.
     #[serde(deserialize_with = "some_duration")]
     pub wait: Option<Duration>,
-    /// How long an answer is kept.
+    /// How long a response is kept.
     #[serde(deserialize_with = "a_duration")]
     pub retention: Duration,
     /// How long a key is remembered.
@@ -90,11 +90,11 @@ pub struct Route {
     /// What may differ when a request is sent again: fields of the body, and with a leading `?`
     /// parameters of the query.
     pub ignore_fields: Vec<String>,
-    /// A path that the application answers with 2xx while the caller may still read its answers.
+    /// A path that the application answers with 2xx while the caller may still read its responses.
     pub check: Option<Check>,
-    /// Whether a stored answer sets its cookies again.
+    /// Whether a stored response sets its cookies again.
     pub keep_cookies: bool,
-    /// Which part of an answer is stored.
+    /// Which part of a response is stored.
     pub store: Store,
     /// What to do with a repeat if the outcome of the first request is unknown.
     pub on_unknown: OnUnknown,
@@ -140,7 +140,7 @@ impl Default for Route {
 
 impl Route {
     pub(crate) fn wait(&self) -> Duration {
-        // A client that waits gets its answer. After a 409 it would have to try again.
+        // A client that waits gets its response. After a 409 it would have to try again.
         let waits = matches!(self.profile, Profile::Standard | Profile::Webhook);
         let usual = if waits { WAIT } else { Duration::ZERO };
         self.wait.unwrap_or(usual)
@@ -217,7 +217,7 @@ impl Route {
 /// The behaviour of known services.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 pub enum Profile {
-    /// Stores every answer, unless it means that nothing was done. A repeat waits.
+    /// Stores every response, unless it means that nothing was done. A repeat waits.
     #[serde(rename = "standard")]
     Standard,
     /// Follows the IETF draft: a repeat is refused while the first request is running.
@@ -230,17 +230,17 @@ pub enum Profile {
     #[serde(rename = "2xx")]
     SuccessOnly,
     /// For events from a provider, which sends each event until it gets 2xx. Only 2xx is stored,
-    /// and after any other outcome the next try runs. A repeated event gets the stored answer, even
-    /// with other credentials.
+    /// and after any other outcome the next try runs. A repeated event gets the stored response,
+    /// even with other credentials.
     #[serde(rename = "webhook")]
     Webhook,
 }
 
-/// Which part of an answer is stored.
+/// Which part of a response is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Store {
-    /// The whole answer.
+    /// The whole response.
     Answer,
     /// Only the status, because the rest is secret.
     Status,
@@ -282,7 +282,7 @@ pub enum Caller {
     Header(HeaderName),
     /// A cookie.
     Cookie(String),
-    /// A field of the answer to `check`.
+    /// A field of the response to `check`.
     Check(String),
 }
 
@@ -299,7 +299,7 @@ impl TryFrom<String> for Caller {
     }
 }
 
-/// A request that checks whether a caller may still read its answers.
+/// A request that checks whether a caller may still read its responses.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 #[serde(try_from = "String")]
 pub struct Check {
@@ -488,7 +488,7 @@ fn checked(table: toml::Table) -> Result<Route, String> {
         return Err(format!("`fence` has a number above {}, which is the number of stars in `match`", stars.len()));
     }
     if matches!(route.caller, Some(Caller::Check(_))) && route.check.is_none() {
-        return Err("`caller` uses the answer of `check`: set `check`, too".to_owned());
+        return Err("`caller` uses the response of `check`: set `check`, too".to_owned());
     }
     let in_range = |time: Duration| (60..=36_525 * 24 * 3_600).contains(&time.as_secs());
     if !in_range(route.retention) || !in_range(route.key_retention) {

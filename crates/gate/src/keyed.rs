@@ -1,4 +1,4 @@
-//! Runs each request with a key once. Every repeat gets the stored answer.
+//! Runs each request with a key once. Every repeat gets the stored response.
 //!
 //! # How it works
 //!
@@ -7,13 +7,13 @@
 //!    them is granted the attempt.
 //! 3. The granted request goes to the application in its own task. So it continues even if the
 //!    client disconnects or the wait ends.
-//! 4. The answer is stored and then sent. So a client that has received an answer gets the same one
-//!    when it repeats the request.
+//! 4. The response is stored and then sent. So a client that has received a response gets the same
+//!    one when it repeats the request.
 //!
 //! # Failures
 //!
-//! If a request was never sent, its key is free again. Once it was sent, only the answer of the
-//! application shows the outcome. Without an answer the outcome is unknown, and no repeat runs
+//! If a request was never sent, its key is free again. Once it was sent, only the response of the
+//! application shows the outcome. Without a response the outcome is unknown, and no repeat runs
 //! until an operator or a hook has settled it. If the gate is killed after step 2, the request
 //! counts as sent.
 //!
@@ -76,11 +76,11 @@ pub(crate) const HIDDEN_KEYS: [&str; 2] = ["idempotency-key", "x-idempotency-key
 /// With one of these headers, an application may do something else for the same request.
 const OPERATIONS: [&str; 5] =
     ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
-/// Lists the headers of the original answer that were not stored.
+/// Lists the headers of the original response that were not stored.
 pub(crate) const OMITTED: HeaderName = HeaderName::from_static("idempotency-omitted");
 /// The time until which a repeat is safe.
 pub(crate) const EXPIRES: HeaderName = HeaderName::from_static("idempotency-key-expires");
-/// The checkpoint with the answer of the application to a request whose outcome is unknown.
+/// The checkpoint with the response of the application to a request whose outcome is unknown.
 pub const ANSWER: &str = "answer";
 /// The scopes of all records of a gate start with this.
 pub const SCOPE_PREFIX: &str = "gate ";
@@ -89,13 +89,13 @@ pub const SCOPE_PREFIX: &str = "gate ";
 const RUN_MAX: Duration = Duration::from_secs(3_600);
 /// How long a client may pause inside a body.
 const BODY_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// How long an answer is held back, so that it can be stored before it is sent. A slower answer is
+/// How long a response is held back, so that it can be stored before it is sent. A slower answer is
 /// streamed.
 const HOLD: Duration = Duration::from_secs(1);
 /// How long a client waits if the records cannot be reached.
 const STORE_WAIT: Duration = Duration::from_secs(5);
 
-/// The maximum size of an answer to `check` and of a hook.
+/// The maximum size of a response to `check` and of a hook.
 const SHORT_ANSWER_MAX: usize = 1 << 20;
 /// Larger bodies are compared byte by byte, unless they are forms.
 const COMPARED_BYTES_MAX: u64 = 16 << 20;
@@ -188,8 +188,10 @@ impl Gate {
                 match serde_json::from_slice(&body).ok().and_then(|answer| in_json(answer, pointer)) {
                     Some(name) => Caller::named(&name),
                     None => {
-                        let why =
-                            format!("the answer {} to `check` has no `{pointer}`, which names the caller", head.status);
+                        let why = format!(
+                            "the response {} to `check` has no `{pointer}`, which names the caller",
+                            head.status
+                        );
                         return Err(
                             Refusal::new(StatusCode::BAD_GATEWAY, "caller-unknown", Retry::SameKey, why).answer()
                         );
@@ -341,7 +343,7 @@ impl Gate {
         }
     }
 
-    /// Begins an attempt. If the request must not run, returns its answer.
+    /// Begins an attempt. If the request must not run, returns its response.
     async fn begin(&self, ask: &Ask) -> Result<Run, Response<Out>> {
         let known = self.known.newest();
         let mut records = ask.records.clone();
@@ -368,8 +370,8 @@ impl Gate {
             _ => (None, None),
         };
         let has_name = ask.caller.name.is_some();
-        // A caller with a name gets its own stored answer, even if another caller has sent the same
-        // request.
+        // A caller with a name gets its own stored response, even if another caller has sent the
+        // same request.
         if let Some(error) = other
             && !(has_name && matches!(begun, Ok(Begun::Replay(_))))
         {
@@ -447,7 +449,7 @@ impl Gate {
         Err(self.refuse(Refusal::unavailable("the record of the key kept changing: nothing was done")))
     }
 
-    /// Asks the application whether it still accepts the caller. If not, `Err` has its answer.
+    /// Asks the application whether it still accepts the caller. If not, `Err` has its response.
     async fn check(&self, route: &Route, parts: &Parts) -> Result<Response<FromApp>, Response<Out>> {
         let check = route.check.as_ref().expect("the caller has checked that the route has one");
         let mut request = Request::new(ToApp::from(Bytes::new()));
@@ -495,7 +497,7 @@ impl Gate {
                 self.unknown(&ask, &run, &failure.to_string()).await;
                 drop(reply.send(self.no_answer(&failure).answer()));
             }
-            Err(_) => self.unknown(&ask, &run, "no answer within an hour").await,
+            Err(_) => self.unknown(&ask, &run, "no response within an hour").await,
         }
     }
 
@@ -519,7 +521,7 @@ impl Gate {
         };
         parts.headers.insert(EXPIRES, http_date(ask.route.key_retention.max(ask.route.retention)));
 
-        // A short answer is stored before it is sent.
+        // A short response is stored before it is sent.
         let (mut sink, mut held, mut size) = (BodySink::default(), VecDeque::new(), 0);
         let mut trailers = HeaderMap::new();
         let mut keep = |frame: &Frame<Bytes>| {
@@ -573,14 +575,14 @@ impl Gate {
             is_fenced = run.end(End::Result(StoredResult { body, not_retained, ..head })).await;
         }
         if let Some(relay) = relay {
-            // The client sees the end of the answer after it was stored.
+            // The client sees the end of the response after it was stored.
             relay.finish(end).await;
         } else if let Some(reply) = reply {
-            // Send the answer even if storing it takes too long. The request has run, and after an
-            // error the client would repeat it.
+            // Send the response even if storing it takes too long. The request has run, and after
+            // an error the client would repeat it.
             let answer = match end {
                 Err(error) => {
-                    let why = format!("the answer is incomplete, so it is unknown what was done: {error}");
+                    let why = format!("the response is incomplete, so it is unknown what was done: {error}");
                     Refusal::new(StatusCode::BAD_GATEWAY, "answer-broken", Retry::Ask, why).answer()
                 }
                 Ok(()) if is_fenced => Refusal::superseded().answer(),
@@ -590,7 +592,7 @@ impl Gate {
         }
     }
 
-    /// Ends an attempt whose answer is not stored. `is_stated` means that the application has set
+    /// Ends an attempt whose response is not stored. `is_stated` means that the application has set
     /// the verdict in a header.
     async fn leave(&self, ask: &Ask, run: &Run, verdict: Verdict, is_stated: bool, status: StatusCode) {
         if verdict == Verdict::Ambiguous {
@@ -653,7 +655,7 @@ impl Gate {
 
     /// The error for a request that the application did not answer.
     pub(crate) fn no_answer(&self, failure: &Failure) -> Refusal {
-        tracing::warn!(%failure, "no answer from the application");
+        tracing::warn!(%failure, "no response from the application");
         let refuse = |kind, retry, why: String| Refusal::new(StatusCode::BAD_GATEWAY, kind, retry, why);
         match failure {
             // The failure has the address of the application, which clients must not see.
@@ -681,7 +683,7 @@ fn request(ask: &Ask) -> Request<ToApp> {
     if ask.body.len() > 0 || ask.parts.method != Method::DELETE {
         headers.insert(CONTENT_LENGTH, HeaderValue::from(ask.body.len()));
     }
-    // The stored answer must not be compressed, because another client may get it later.
+    // The stored response must not be compressed, because another client may get it later.
     headers.remove(ACCEPT_ENCODING);
     if !ask.route.pass_key {
         HIDDEN_KEYS.iter().for_each(|name| drop(headers.remove(*name)));
@@ -755,7 +757,7 @@ fn unsure(ask: &Ask) -> Refusal {
         }
     };
     let why = format!(
-        "the same request was sent before with this key, but with other credentials. If that was you, its answer is stored, \
+        "the same request was sent before with this key, but with other credentials. If that was you, its response is stored, \
          and it will not run again. {how}. If a provider signs events again for each try, use `profile = \"webhook\"`"
     );
     Refusal::new(StatusCode::CONFLICT, "caller-unsure", Retry::Ask, why)
@@ -809,7 +811,7 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
         let answer = Limited::new(answer.into_body(), SHORT_ANSWER_MAX).collect().await;
         answer.map(|body| body.to_bytes()).map_err(|error| error.to_string())
     };
-    let answer = timeout(STORE_WAIT, asking).await.map_err(|_| "no answer in time".to_owned())??;
+    let answer = timeout(STORE_WAIT, asking).await.map_err(|_| "no response in time".to_owned())??;
     let answer: serde_json::Value = serde_json::from_slice(&answer).map_err(|error| error.to_string())?;
     match answer["decision"].as_str() {
         Some("complete") => {
@@ -834,7 +836,7 @@ async fn hook(url: &str, facts: &serde_json::Value) -> Result<Option<Decision>, 
 enum End {
     NothingRan,
     Released,
-    /// The outcome is unknown. The text is the answer of the application.
+    /// The outcome is unknown. The text is the response of the application.
     Unknown(String),
     Result(StoredResult),
 }

@@ -1,9 +1,9 @@
-//! Preserves the upper and lower case of header names in stored answers.
+//! Preserves the upper and lower case of header names in stored responses.
 //!
 //! In HTTP, `Location` and `location` are the same name, but some programs distinguish them. hyper
 //! forwards each name in its original case, but keeps this information in a private type. So this
-//! module lets hyper write the names of an answer into memory before the answer is stored, and lets
-//! hyper read them again before it is repeated.
+//! module lets hyper write the names of a response into memory before the response is stored, and
+//! lets hyper read them again before it is repeated.
 
 use std::collections::HashMap;
 use std::convert::Infallible;
@@ -17,7 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, duplex};
 
 use crate::upstream::{HEAD_BYTES_MAX, HEADERS_MAX};
 
-/// The original names of the headers in an answer, by their lower-case names.
+/// The original names of the headers in a response, by their lower-case names.
 pub(crate) async fn written(answer: &Parts) -> HashMap<String, String> {
     let mut head = Response::new(Empty::<Bytes>::new());
     for name in answer.headers.keys() {
@@ -43,7 +43,7 @@ pub(crate) async fn written(answer: &Parts) -> HashMap<String, String> {
     names.map(|name| (name.to_ascii_lowercase(), name)).collect()
 }
 
-/// The extensions that make hyper write the headers of an answer with these names.
+/// The extensions that make hyper write the headers of a response with these names.
 pub(crate) async fn read(names: impl Iterator<Item = &str>) -> Option<Extensions> {
     let names: String = names.map(|name| format!("{name}: 1\r\n")).collect();
     let (mut server, client) = duplex(HEAD_BYTES_MAX);

@@ -1,8 +1,8 @@
 //! `tenure gate`: a reverse proxy that runs each request with an idempotency key once.
 //!
 //! It works with any HTTP application, without changes to it. A client sends a POST or PATCH with
-//! `Idempotency-Key: <random value>`, and sends it again with the same key if it gets no answer.
-//! The application sees the request once, and every repeat gets the stored answer.
+//! `Idempotency-Key: <random value>`, and sends it again with the same key if it gets no response.
+//! The application sees the request once, and every repeat gets the stored response.
 //!
 //! # How it works
 //!
@@ -10,7 +10,7 @@
 //! - `keyed` runs a request once for its key. The keys are stored in a Tenure server, so they
 //!   survive a crash of the gate, and several gates in front of one application can share them.
 //! - `records` detects that the keys were lost.
-//! - `caller` identifies callers, so that no caller gets the answer of another.
+//! - `caller` identifies callers, so that no caller gets the response of another.
 //! - `fence` refuses requests with a stale fencing token.
 //! - `spool` keeps large bodies on disk, so that slow clients neither fill the memory nor block the
 //!   application.
@@ -18,7 +18,7 @@
 //!
 //! # Limits
 //!
-//! If the application gives no answer, the gate cannot know whether the request took effect. Then
+//! If the application gives no response, the gate cannot know whether the request took effect. Then
 //! it refuses all repeats until an operator or a hook has settled the outcome.
 
 #![cfg_attr(test, allow(clippy::unwrap_used))]

@@ -18,9 +18,9 @@ macro_rules! outcomes {
 outcomes! {
     /// It had no key.
     Passed = "passed",
-    /// It ran, and its answer is stored.
+    /// It ran, and its response is stored.
     Ran = "ran",
-    /// It got a stored answer.
+    /// It got a stored response.
     Replayed = "replayed",
     /// The application did nothing, and the key is free.
     Released = "released",

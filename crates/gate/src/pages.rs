@@ -54,7 +54,7 @@ async fn ready(gate: &Gate) -> (StatusCode, String) {
         Ok(Ok(_)) if gate.known.are_replaced() => REPLACED.to_owned(),
         Ok(Ok(_)) => "ok".to_owned(),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => "no answer in time".to_owned(),
+        Err(_) => "no response in time".to_owned(),
     };
     let application = match application {
         Ok(Ok(())) => "ok".to_owned(),

@@ -239,7 +239,7 @@ impl Gate {
                 Err(refusal) => return self.refuse_unread(body, refusal).await,
             };
             if key.is_some() || (matches!(route.key, KeyLocation::Body(_)) && route.is_for(&parts.method)) {
-                // A request with a key has a single answer, so it cannot upgrade the connection.
+                // A request with a key has a single response, so it cannot upgrade the connection.
                 [CONNECTION, UPGRADE].iter().for_each(|name| drop(parts.headers.remove(name)));
                 let body = body.take().expect("the body has not been read");
                 match self.read(route, parts, body, key, fence.clone()).await {
@@ -264,7 +264,7 @@ impl Gate {
         self.in_turn(parts, body, upgrade, fence).await
     }
 
-    /// Refuses a request whose body has not been read. If the answer comes before the end of a
+    /// Refuses a request whose body has not been read. If the response comes before the end of a
     /// short body, some HTTP/2 clients, such as curl, only report a broken stream.
     async fn refuse_unread(&self, body: Option<Incoming>, refusal: Refusal) -> Response<Out> {
         if let Some(mut body) = body {
@@ -302,7 +302,7 @@ impl Gate {
         passing.await.unwrap_or_else(|_| Refusal::unavailable("the gate is stopping").answer())
     }
 
-    /// Streams a request to the application, and the answer to the client.
+    /// Streams a request to the application, and the response to the client.
     async fn pass(
         self: &Arc<Self>,
         parts: Parts,
@@ -337,7 +337,7 @@ impl Gate {
         }
     }
 
-    /// Forwards an answer. The application does not have to wait for a slow client.
+    /// Forwards a response. The application does not have to wait for a slow client.
     fn relay(&self, answer: Response<FromApp>) -> Response<Out> {
         let is_short = answer.body().size_hint().exact().is_some_and(|size| size <= MEMORY_BYTES_MAX as u64);
         if is_short || answer.body().is_end_stream() {
@@ -363,12 +363,12 @@ impl Gate {
             let (Ok(client), Ok(application)) = (client.await, application.await) else { return };
             let _ = tokio::io::copy_bidirectional(&mut TokioIo::new(client), &mut TokioIo::new(application)).await;
         });
-        // This answer has no body. The data after it belongs to the new protocol.
+        // This response has no body. The data after it belongs to the new protocol.
         answer.map(|_| Out::from(Bytes::new()))
     }
 
-    /// Adds the CORS headers to an answer of the gate, if the application allows the page to read
-    /// its answers. Without them the page would only see a network error.
+    /// Adds the CORS headers to a response of the gate, if the application allows the page to read
+    /// its responses. Without them the page would only see a network error.
     async fn open_to_page(
         &self,
         answer: &mut Response<Out>,
@@ -376,8 +376,8 @@ impl Gate {
     ) {
         let (origin, method, uri, host) = page;
         let headers = answer.headers();
-        // A stored answer may have the headers for a page of another origin, or none if the request
-        // was settled by hand. Pages of the application itself need no headers.
+        // A stored response may have the headers for a page of another origin, or none if the
+        // request was settled by hand. Pages of the application itself need no headers.
         let scheme = host.as_ref().and_then(|host| origin.as_bytes().strip_suffix(host.as_bytes()));
         let is_own = scheme.is_some_and(|scheme| scheme.ends_with(b"//"));
         let is_for_another = headers.contains_key(IDEMPOTENT_REPLAYED)
@@ -599,7 +599,7 @@ fn allow_own_names(headers: &mut HeaderMap) {
     }
 }
 
-/// The body of an answer.
+/// The body of a response.
 #[derive(Debug)]
 pub(crate) enum Out {
     App(FromApp),

@@ -79,7 +79,7 @@ mod tests {
             known
         };
         let same = known();
-        // The answers to concurrent requests may arrive in any order.
+        // The responses to concurrent requests may arrive in any order.
         let before = same.newest();
         assert!(same.fits(before, 503, at(2)) && same.fits(before, 502, at(2)));
         assert!(same.fits(same.newest(), 50_000_000, at(3)));

@@ -6,8 +6,8 @@
 //! directory.
 //!
 //! - [`Spool`] reads the whole body of a request with a key.
-//! - [`Relay`] reads an answer as fast as the application sends it, and passes it on as fast as the
-//!   client reads.
+//! - [`Relay`] reads a response as fast as the application sends it, and passes it on as fast as
+//!   the client reads.
 
 use std::collections::VecDeque;
 use std::fs::File;
@@ -27,7 +27,7 @@ pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
 
 /// How much of a body may wait in memory.
 pub(crate) const MEMORY_BYTES_MAX: usize = 64 << 10;
-/// How much of an answer may wait in a file. Above this, the application waits for the client.
+/// How much of a response may wait in a file. Above this, the application waits for the client.
 const ANSWER_BYTES_MAX: u64 = 1 << 30;
 /// How much is read from a file at once.
 const PIECE: u64 = 64 << 10;
@@ -178,7 +178,7 @@ impl Spool {
     }
 }
 
-/// An answer that is being passed from the application to a client.
+/// A response that is being passed from the application to a client.
 #[derive(Debug)]
 pub(crate) struct Relay {
     room: Arc<Room>,
@@ -200,7 +200,7 @@ impl Relay {
         (relay, frames)
     }
 
-    /// Reads the answer to its end, and calls `each` with each frame. With `needs_client`, it
+    /// Reads the response to its end, and calls `each` with each frame. With `needs_client`, it
     /// returns early if the client disconnects.
     pub(crate) async fn read(
         &mut self,
@@ -230,7 +230,7 @@ impl Relay {
         }
     }
 
-    /// Sends the client the rest of the answer, and then the error that ended it.
+    /// Sends the client the rest of the response, and then the error that ended it.
     pub(crate) async fn finish(mut self, ended: Result<(), hyper::Error>) {
         while self.has_more() {
             let Ok(permit) = self.to_client.clone().reserve_owned().await else { return };

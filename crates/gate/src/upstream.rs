@@ -4,7 +4,7 @@
 //!
 //! An application may close an idle connection at the same moment as the gate sends a request on
 //! it. Then it is unknown whether the request was read. So a request with a key always uses a new
-//! connection, which is closed after the answer. Other requests reuse a connection that was idle
+//! connection, which is closed after the response. Other requests reuse a connection that was idle
 //! for less than a second. Reads are sent again if the connection was closed.
 //!
 //! A single-threaded application may only serve one connection at a time. So the gate closes a
@@ -24,7 +24,7 @@
 //!
 //! Both directions are streamed. If the application answers before it has read the whole request,
 //! the gate still reads the rest from the client. Otherwise the client would get an error while
-//! sending, and not see the answer.
+//! sending, and not see the response.
 
 use std::future::Future;
 use std::io;
@@ -57,7 +57,7 @@ const IDLE_MAX: usize = 256;
 const IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 /// A connection that was used this recently is assumed to be open.
 const FRESH: Duration = Duration::from_millis(100);
-/// Limits for the head of an answer.
+/// Limits for the head of a response.
 pub(crate) const HEADERS_MAX: usize = 1_000;
 pub(crate) const HEAD_BYTES_MAX: usize = 1 << 20;
 /// How much is read from the application at once.
@@ -90,14 +90,14 @@ pub struct Upstream {
     shared: Mutex<Option<(http2::SendRequest<ToApp>, FirstByte)>>,
 }
 
-/// Why a request has no answer.
+/// Why a request has no response.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Failure {
     /// The application has not received the request.
     #[error("the application cannot be reached: {0}")]
     NotSent(String),
     /// The application may have processed the request.
-    #[error("the application gave no answer: {0}")]
+    #[error("the application gave no response: {0}")]
     NoAnswer(String),
     /// The application could not read the request.
     #[error("the application uses another version of HTTP")]
@@ -251,7 +251,7 @@ impl Upstream {
         }
     }
 
-    /// Sends a request and returns the head of its answer.
+    /// Sends a request and returns the head of its response.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: Request<ToApp>,
@@ -406,7 +406,7 @@ fn copy(request: &Request<ToApp>) -> Option<Request<ToApp>> {
     Some(copy)
 }
 
-/// The body of an answer. After its end, the connection can be reused.
+/// The body of a response. After its end, the connection can be reused.
 #[derive(Debug)]
 pub(crate) struct FromApp {
     body: Incoming,
@@ -414,7 +414,7 @@ pub(crate) struct FromApp {
     connection: Connection,
 }
 
-/// Keeps the connection of an answer open.
+/// Keeps the connection of a response open.
 #[derive(Debug)]
 enum Connection {
     Http1 { sender: Sender, way_back: Option<Arc<Upstream>> },
@@ -548,7 +548,7 @@ impl Drop for FromClient {
 }
 
 /// Reads and drops the rest of a request. A client that is disconnected while it sends would not
-/// see the answer.
+/// see the response.
 pub(crate) fn drain(mut rest: Incoming) {
     if !rest.is_end_stream() {
         tokio::spawn(timeout(DRAIN_TIMEOUT, async move { while let Some(Ok(_)) = rest.frame().await {} }));
@@ -556,8 +556,8 @@ pub(crate) fn drain(mut rest: Incoming) {
 }
 
 /// A connection that can still be read after a write has failed. An application may refuse a large
-/// request and close the connection before it has read everything. Its answer has then arrived, and
-/// the failed write must not hide it.
+/// request and close the connection before it has read everything. Its response has then arrived,
+/// and the failed write must not hide it.
 #[derive(Debug)]
 struct Patient {
     stream: Take<TcpStream>,
@@ -621,7 +621,7 @@ impl AsyncWrite for Patient {
     }
 }
 
-/// Waits for an answer until `limit` after the last progress of the request body.
+/// Waits for a response until `limit` after the last progress of the request body.
 pub(crate) async fn while_it_moves<T>(
     answer: impl Future<Output = T>,
     limit: Duration,

@@ -36,8 +36,8 @@
 --  insert into tenure_once (idempotency_key) values ('welcome/42')
 -- [end]
 --
--- Idempotent requests: do the work only without an error, and store its answer in the same
--- transaction. Error 1062 (duplicate entry) means that there is an answer: read it, and compare the
+-- Idempotent requests: do the work only without an error, and store its response in the same
+-- transaction. Error 1062 (duplicate entry) means that there is a response: read it, and compare the
 -- request.
 -- [idem]
 --  insert into tenure_idem (idem_key, request, answer) values ('order-17', 'amount=5', '')
@@ -100,7 +100,7 @@ create table if not exists tenure_once (
   constraint tenure_key_is_too_long check (octet_length(idempotency_key) < 3072)
 ) engine = InnoDB;
 
--- Requests and their answers.
+-- Requests and their responses.
 create table if not exists tenure_idem (
   idem_key varbinary(3072) primary key,
   request longtext character set utf8mb4 collate utf8mb4_bin not null,

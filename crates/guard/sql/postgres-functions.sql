@@ -5,7 +5,7 @@
 --   select tenure_fence('reports/nightly', 34);    an error if a higher token has been used
 --   select tenure_fence('reports/nightly', 34, seq => 9, issuer => '5f0c...');
 --   select tenure_once('welcome/42');              true the first time: do the work
---   select tenure_idem('order-17', 'amount=5');    null the first time, then the stored answer
+--   select tenure_idem('order-17', 'amount=5');    null the first time, then the stored response
 --   with done as (update page set body = 'new', version = 8 where id = 1 and version = 7 returning 1)
 --     select tenure_changed(count(*)) from done;   an error if no row was changed
 --

@@ -23,7 +23,7 @@ create table if not exists tenure_once (
   done_at timestamptz not null default clock_timestamp()
 );
 
--- Requests and their answers.
+-- Requests and their responses.
 create table if not exists tenure_idem (
   idem_key text collate "C" primary key,
   request text not null,

@@ -33,8 +33,8 @@
 --  insert into tenure_once (idempotency_key) values ('welcome/42') on conflict do nothing
 -- [end]
 --
--- Idempotent requests: do the work only after one row, and store its answer in the same
--- transaction. No row means that there is an answer: read it, and compare the request.
+-- Idempotent requests: do the work only after one row, and store its response in the same
+-- transaction. No row means that there is a response: read it, and compare the request.
 -- [idem]
 --  insert into tenure_idem (idem_key, request) values ('order-17', 'amount=5') on conflict do nothing
 -- [answer]

@@ -30,8 +30,8 @@
 --  insert into tenure_once (idempotency_key) values ('welcome/42') on conflict do nothing
 -- [end]
 --
--- Idempotent requests: do the work only after one row, and store its answer in the same
--- transaction. No row means that there is an answer: read it, and compare the request.
+-- Idempotent requests: do the work only after one row, and store its response in the same
+-- transaction. No row means that there is a response: read it, and compare the request.
 -- [idem]
 --  insert into tenure_idem (idem_key, request) values ('order-17', 'amount=5') on conflict do nothing
 -- [answer]
@@ -118,7 +118,7 @@ create table if not exists tenure_once (
   done_at text not null default current_timestamp
 ) without rowid;
 
--- Requests and their answers.
+-- Requests and their responses.
 create table if not exists tenure_idem (
   idem_key text primary key not null,
   request text not null,

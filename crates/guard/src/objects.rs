@@ -30,7 +30,7 @@
 //! the content, because an S3 ETag does not depend on metadata. Its last number makes every version
 //! different, so that no ETag is used twice.
 //!
-//! The store may also refuse a write that has succeeded: if its answer was lost, the client sends
+//! The store may also refuse a write that has succeeded: if its response was lost, the client sends
 //! the write again. Or it refuses a write because of a concurrent delete. So after every error the
 //! object is read. If it has the new content, the write has succeeded. If nothing has changed, the
 //! write is sent again.
@@ -354,7 +354,8 @@ impl GuardedObject {
                 }
                 Err(error) => error,
             };
-            // The write may have succeeded although its answer was lost. So read the object first.
+            // The write may have succeeded although its response was lost. So read the object
+            // first.
             let Ok((now, found)) = self.store.get_version(&self.path).await else { return Err(error.into()) };
             if now.fence != self.known.fence || now.version.is_some() != self.known.version.is_some() {
                 self.check(&now)?;

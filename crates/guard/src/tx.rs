@@ -145,7 +145,7 @@ impl<DB: Dialect> Tx<DB> {
         self.first("insert into tenure_once (idempotency_key) values ($1) on conflict do nothing", &[name(key)?]).await
     }
 
-    /// Returns the stored answer to a request, or `None` the first time. Then do the work, and
+    /// Returns the stored response to a request, or `None` the first time. Then do the work, and
     /// store the [`Tx::answer`] in this transaction. `request` identifies the request: use its body
     /// or a digest of it.
     ///
@@ -169,7 +169,7 @@ impl<DB: Dialect> Tx<DB> {
         }
     }
 
-    /// Stores the answer to the request with this key, for later repeats.
+    /// Stores the response to the request with this key, for later repeats.
     ///
     /// # Errors
     /// [`Error::Unchanged`] without an earlier [`Tx::idem`], or an error of the database.

@@ -281,7 +281,7 @@ async fn a_token_that_is_raised_over_the_same_content_shuts_out_the_older_one() 
 /// Faults of a store, or of the connection to it.
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Fault {
-    /// It writes, and the connection breaks before the answer.
+    /// It writes, and the connection breaks before the response.
     LosesAnswers,
     /// The same, and the client resends the request automatically.
     LosesAnswersAndRetries,

@@ -3,7 +3,7 @@
 //! An entry carries a batch of transactions. Before they run, every wait, lock and object whose
 //! time has come by the entry's stamp is handled. Then each transaction runs:
 //!
-//! 1. A repeated request gets its first answer.
+//! 1. A repeated request gets its first reply.
 //! 2. Requirements and compares, nested ones too, are decided before the first operation.
 //! 3. Operations run in order, and each sees what those before it did. If one is refused, the whole
 //!    transaction is undone. The one exception is a single call that extends the retention of an
@@ -271,7 +271,7 @@ impl Machine {
         }
     }
 
-    /// The answer to a waiter that has timed out.
+    /// The reply to a waiter that has timed out.
     fn timeout_answer(&self, waiter: &Waiter) -> Result<OpReply, Rejection> {
         let waited_ms = self.stamp.0 - waiter.since.0;
         let own = match &waiter.wanted {
@@ -294,7 +294,7 @@ impl Machine {
         Err(refusal.fact("waited_ms", waited_ms).into())
     }
 
-    /// Read up the request, runs the transaction, and remembers its answer. `None` if the answer
+    /// Read up the request, runs the transaction, and remembers its reply. `None` if the reply
     /// comes later.
     fn answer(&mut self, txn: &Txn, ticket: Ticket, out: &mut Applied) -> Option<Reply> {
         // An id that the server has drawn only names a wait. No client retries with it.
@@ -312,7 +312,7 @@ impl Machine {
             RequestId::Session { session, .. } => Some(*session),
             RequestId::Uuid(_) | RequestId::Series { .. } => None,
         };
-        // A remembered request takes memory, and one under a session acknowledges earlier answers.
+        // A remembered request takes memory, and one under a session acknowledges earlier replies.
         // So the caller must be a known user, and the session must be theirs.
         if self.access_mode() == AccessMode::On {
             let asker = self.asker(&txn.principal, txn.proof.as_ref());

@@ -85,7 +85,7 @@ pub(crate) struct Commit<'a> {
     pub(crate) out: &'a mut Applied,
     pub(crate) txn: &'a Txn,
     ticket: Ticket,
-    /// Whether anyone needs the answer: a caller that waits here, or a later retry.
+    /// Whether anyone needs the reply: a caller that waits here, or a later retry.
     pub(crate) needs_answer: bool,
     succeeded: bool,
     /// The revision before the transaction.
@@ -98,7 +98,7 @@ pub(crate) struct Commit<'a> {
     changes_before: usize,
     events_before: usize,
     undo: Vec<Undo>,
-    /// Waits that it ends, with their answers.
+    /// Waits that it ends, with their replies.
     answers: Vec<(WaiterNumber, Waiter, Result<OpReply, Rejection>)>,
     pub(crate) ended: Vec<SessionId>,
     /// What got a token in this commit. A token is the revision, so nothing can get two.
@@ -335,7 +335,7 @@ impl<'a> Commit<'a> {
         if self.alone { Ok(()) } else { Err(refused()) }
     }
 
-    /// Ends a wait with its answer.
+    /// Ends a wait with its reply.
     pub(crate) fn end_wait(&mut self, number: WaiterNumber, result: Result<OpReply, Rejection>) {
         if let Some(waiter) = self.m.waits.set(number, None) {
             self.undo.push(Undo::Waiter(number, Some(waiter.clone())));
@@ -477,7 +477,7 @@ impl<'a> Commit<'a> {
 }
 
 impl Machine {
-    /// Ends a wait with its answer, for all callers that sent the request.
+    /// Ends a wait with its reply, for all callers that sent the request.
     pub(crate) fn answer_waiter(
         &mut self,
         number: WaiterNumber,

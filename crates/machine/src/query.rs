@@ -60,13 +60,13 @@ impl std::error::Error for Overload {}
 
 impl Txn {
     /// Whether it only has ranges, nested ones included, so that it need not go through the log.
-    /// With a request id it must, because its answer is remembered.
+    /// With a request id it must, because its reply is remembered.
     pub fn is_read_only(&self) -> bool {
         self.request.is_none() && ops_read_only(&self.then) && ops_read_only(&self.otherwise)
     }
 }
 
-/// An upper bound of the values in an answer, which are remembered for a retry.
+/// An upper bound of the values in a reply, which are remembered for a retry.
 fn answer_growth(ops: &[Op]) -> u64 {
     let returns_values = |op: &Op| match op {
         Op::Range(range) => !range.count_only,
@@ -391,7 +391,7 @@ fn held_by(key: &ObjectKey, object: &Object) -> Option<SessionThing> {
 
 /// For callers whose entries this member never applied, because it loaded a snapshot instead.
 impl Machine {
-    /// The remembered answer to a request, marked as repeated. `digest` is that of the transaction;
+    /// The remembered reply to a request, marked as repeated. `digest` is that of the transaction;
     /// a different one is answered with a mismatch. `None` if nothing is remembered, or if the
     /// request still waits (see `waiting_tickets`).
     pub fn remembered(&self, principal: &str, request: &RequestId, digest: [u8; 16]) -> Option<Reply> {
@@ -454,7 +454,7 @@ impl Machine {
         replaced.sum()
     }
 
-    /// Whether a transaction would add nothing in the current state: it returns a stored answer,
+    /// Whether a transaction would add nothing in the current state: it returns a stored reply,
     /// frees something, or has a compare that fails. Then it may be proposed even when memory is
     /// full.
     pub fn only_tells(&self, txn: &Txn) -> bool {

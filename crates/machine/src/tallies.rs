@@ -58,7 +58,7 @@ impl Tallies {
         *self.fenced.entry(kind).or_default() += 1;
     }
 
-    /// Counts an answer, at once or after a wait.
+    /// Counts a reply, at once or after a wait.
     pub(crate) fn answered(&mut self, reply: &OpReply) {
         let OpReply::Call(answer) = reply else { return };
         match &**answer {

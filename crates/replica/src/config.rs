@@ -37,7 +37,7 @@ pub struct Config {
     pub heartbeat_ticks: usize,
     /// For the jitter of elections.
     pub seed: u64,
-    /// Random for each start, so that no answer reaches a caller of an earlier life.
+    /// Random for each start, so that no reply reaches a caller of an earlier life.
     pub boot: u64,
     /// Random bytes: the storage id of a new directory, and the issuer id of a new cluster.
     pub random: [u8; 32],

@@ -6,7 +6,7 @@ use crate::peer::PeerFacts;
 use std::fmt;
 use tenure_machine::{Change, MemberId, MemberRecord, Overload, Rejection, Reply, SessionId, SessionToken, Ticket};
 
-/// The results of one poll. The caller hands the changes to watchers before it sends the answers,
+/// The results of one poll. The caller hands the changes to watchers before it sends the replies,
 /// and empties the lists.
 #[derive(Debug, Default)]
 pub struct Effects {
@@ -190,7 +190,7 @@ pub struct Status {
     /// Transactions that wait for the next poll, and entries that are proposed but not decided.
     pub queued: usize,
     pub proposed: usize,
-    /// Callers that wait for an answer, including waits for locks.
+    /// Callers that wait for a reply, including waits for locks.
     pub waiting: usize,
     pub leader_changes: u64,
     /// Messages that no correct member would send.

@@ -1,4 +1,4 @@
-//! Slow disk work on which no answer waits, done beside the member.
+//! Slow disk work on which no reply waits, done beside the member.
 //!
 //! The member returns jobs, and the driver runs them in order on another thread, with its own
 //! handle of the directory. Then it hands back the results. A job touches only files that the

@@ -9,10 +9,10 @@
 //!
 //! # Guarantees
 //!
-//! An answer leaves only when what it says is decided and on disk. It survives any crash, or the
+//! A reply leaves only when what it says is decided and on disk. It survives any crash, or the
 //! member names the damaged file and refuses to start.
 //!
-//! A caller that gets no answer, or `Unknown`, does not know the outcome. With a request id it can
+//! A caller that gets no reply, or `Unknown`, does not know the outcome. With a request id it can
 //! retry, and nothing is done twice.
 //!
 //! # Requirements

@@ -51,7 +51,7 @@ pub struct Hello {
     pub addresses: Vec<String>,
     /// The port where the sender listens, at the address that the receiver sees. Zero: unknown.
     pub port: u16,
-    /// The address at which the sender reached the receiver. Empty in an answer.
+    /// The address at which the sender reached the receiver. Empty in a reply.
     pub found_at: String,
     /// Entries of the log that the sender leaves out, with their terms.
     pub left_out: Vec<(u64, u64)>,
@@ -136,7 +136,7 @@ pub(crate) enum NotTaken {
     Costly = 6,
 }
 
-/// The answer to a renewal.
+/// The reply to a renewal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RenewalReply {
     Renewed {
@@ -190,7 +190,7 @@ messages! {
     3 NotTaken { to_boot: u64, number: u64, why: NotTaken }
     /// Requests an index up to which the sender's reads must wait.
     4 GetReadIndex { to_boot: u64, number: u64 }
-    /// The answer. `None`: this member cannot answer.
+    /// The reply. `None`: this member cannot answer.
     5 ReadIndex { to_boot: u64, number: u64, index: Option<u64> }
     /// Renewals: the number of the ticket, the session, and its incarnation (0: any).
     6 Renew { to_boot: u64, renewals: Vec<(u64, SessionId, SessionToken)> }

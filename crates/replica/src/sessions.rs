@@ -87,7 +87,7 @@ impl Deadlines {
     }
 
     /// Renews a session. A majority has confirmed the leader since the renewal arrived. `None`: the
-    /// answer follows with an event of the log.
+    /// reply follows with an event of the log.
     pub(crate) fn renew(&mut self, now: u64, id: SessionId, ticket: Ticket) -> Option<RenewalReply> {
         let Some(session) = self.sessions.get_mut(&id) else { return Some(RenewalReply::Ended) };
         if session.state == State::Live {

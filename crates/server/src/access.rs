@@ -340,7 +340,7 @@ impl Context {
             getrandom::fill(&mut key).map_err(|_| Unknown::Busy)?;
             let member = self.clone().into_member();
             member.write(Txn::of(Op::SetTokenKey { key: key.into() })).await.map_err(Unknown::Failed)?;
-            // The driver publishes the key before the answer, or together with it.
+            // The driver publishes the key before the response, or together with it.
             self.catch_up().await?;
         }
         let access = self.access.borrow().clone();

@@ -20,7 +20,7 @@
 //! - Refused callers cannot fill the log. Their lines are short. After a few of them, further
 //!   refusals are only counted, with one line for each [`WINDOW`].
 //!
-//! A line is written after the answer, so the last lines are lost if the process is killed.
+//! A line is written after the response, so the last lines are lost if the process is killed.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::fs::{File, Metadata};
@@ -486,7 +486,7 @@ impl Entry {
     }
 
     /// Writes the line of a call that has ended with a gRPC code. `answer` is the start of its
-    /// answer, with the whole header.
+    /// response, with the whole header.
     pub(crate) fn end(&self, code: &str, is_refused: bool, answer: &[u8]) {
         if !self.is_logged(is_refused) {
             return;
@@ -521,7 +521,7 @@ impl Entry {
         });
     }
 
-    /// Of the request and of the answer.
+    /// Of the request and of the response.
     fn shapes(&self) -> Option<(&'static Shape, &'static Shape)> {
         let (service, method) = self.path.strip_prefix('/')?.split_once('/')?;
         let method = descriptors().get_service_by_name(service)?.methods().find(|known| known.name() == method)?;

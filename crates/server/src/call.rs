@@ -191,12 +191,12 @@ impl Status {
         Self { code, message: message.into(), details: Bytes::new(), problem: None }
     }
 
-    /// There is no memory for the answer. A change must not look like a refused one.
+    /// There is no memory for the response. A change must not look like a refused one.
     pub(crate) fn unsent(spent: Spent, is_read: bool) -> Self {
         if is_read {
             return spent.into();
         }
-        Self::new(Code::Unknown, format!("the request was carried out, but its answer cannot be sent: {spent}"))
+        Self::new(Code::Unknown, format!("the request was carried out, but its response cannot be sent: {spent}"))
     }
 
     pub fn invalid_argument(message: impl Into<String>) -> Self {
@@ -251,22 +251,22 @@ impl From<NoTurn> for Status {
     }
 }
 
-/// The error if there are too many large answers. The call itself was carried out.
+/// The error if there are too many large responses. The call itself was carried out.
 pub(crate) fn unanswered() -> Status {
-    let why = "the call was carried out, but its answer was not sent: there are too many large answers at once";
+    let why = "the call was carried out, but its response was not sent: there are too many large responses at once";
     Status::new(Code::Unknown, why)
 }
 
-/// The answer of a unary call.
+/// The response of a unary call.
 pub enum Answer {
     Whole(Bytes),
     /// Too large to encode at once: it is encoded while the caller reads it.
     Long(Box<dyn LongAnswer>),
 }
 
-/// An answer with a long list. It is encoded piece by piece, while its caller reads it.
+/// A response with a long list. It is encoded piece by piece, while its caller reads it.
 pub trait LongAnswer: Send {
-    /// True for the answer to a range read.
+    /// True for the response to a range read.
     fn is_range(&self) -> bool;
 
     /// The length of the message.
@@ -277,7 +277,7 @@ pub trait LongAnswer: Send {
     fn rest(&self) -> (Bytes, u32);
 
     /// Updates the account with the records that only this list keeps in memory. Call this
-    /// regularly while the answer waits.
+    /// regularly while the response waits.
     fn recount(&mut self) -> Result<(), Spent>;
 
     /// The next piece of the message, or `None` after the last.
@@ -313,7 +313,7 @@ impl Answer {
         }
     }
 
-    /// True for the answer to a range read.
+    /// True for the response to a range read.
     pub(crate) fn is_range(&self) -> bool {
         matches!(self, Self::Long(answer) if answer.is_range())
     }
@@ -332,7 +332,7 @@ pub type StreamFuture = Pin<Box<dyn Future<Output = Result<(), Status>> + Send>>
 pub type UnaryFn = Arc<dyn Fn(Call, Bytes) -> UnaryFuture + Send + Sync>;
 pub type StreamFn = Arc<dyn Fn(Call, Incoming, Outgoing) -> StreamFuture + Send + Sync>;
 
-/// A method with one request and one answer, or with streams. A server stream reads its only
+/// A method with one request and one response, or with streams. A server stream reads its only
 /// request from `Incoming`.
 #[derive(Clone)]
 pub enum Method {
@@ -359,7 +359,7 @@ impl Router {
         self.unary_long(path, move |call, message| method(call, message).map_ok(Answer::Whole));
     }
 
-    /// Like [`Self::unary`], but the answer may be [`Answer::Long`].
+    /// Like [`Self::unary`], but the response may be [`Answer::Long`].
     pub(crate) fn unary_long<F, R>(&mut self, path: &'static str, method: F)
     where
         F: Fn(Call, Bytes) -> R + Send + Sync + 'static,
@@ -887,7 +887,7 @@ impl Outgoing {
         self.send_framed(kept(frames.freeze(), room)).await
     }
 
-    /// Sends a piece of a very long answer. The piece is counted until it has been sent.
+    /// Sends a piece of a very long response. The piece is counted until it has been sent.
     pub(crate) async fn send_piece(&self, frames: Bytes) -> Result<(), Status> {
         let frames = match self.room(frames.len()).await {
             None => frames,

@@ -72,7 +72,7 @@ pub struct Config {
     pub memory_hard_limit: u64,
     pub max_request_bytes: u64,
     pub max_txn_ops: u64,
-    /// The keys that one transaction may look at, and the bytes of its answer.
+    /// The keys that one transaction may look at, and the bytes of its response.
     pub max_txn_keys: u64,
     pub max_txn_answer_bytes: u64,
     /// Open watches and long polls of all clients, including those of etcd.
@@ -198,9 +198,10 @@ pub struct FrontConfig {
     pub connection_window: u32,
     /// The size of the headers of one request.
     pub header_bytes_max: u32,
-    /// An answer stream accepts messages while less than this is unread.
+    /// A response stream accepts messages while less than this is unread.
     pub outgoing_bytes_max: usize,
-    /// A caller that takes no byte of its answer for this long loses its stream, or its connection.
+    /// A caller that takes no byte of its response for this long loses its stream, or its
+    /// connection.
     pub unread_timeout: Duration,
     /// From the headers of a request to its last byte. For a stream, from the first to the last
     /// byte of each message.
@@ -214,7 +215,7 @@ pub struct FrontConfig {
     pub keepalive_timeout: Duration,
     /// How long calls may continue after the stop.
     pub stop_grace: Duration,
-    /// How long a PING acknowledgement may be delayed, to send it together with the answer. Zero
+    /// How long a PING acknowledgement may be delayed, to send it together with the response. Zero
     /// turns this off.
     pub ping_hold: Duration,
     /// Answers the requests below `/tour/`. The program supplies it, because the tour needs this

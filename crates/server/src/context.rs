@@ -21,7 +21,7 @@ use crate::metrics::{ConsulFacts, WatchFacts, ZooKeeperFacts};
 use crate::peers::{PeerTls, Peers};
 use crate::reach;
 
-/// The memory of an open stream: its task, its state in HTTP/2, and small unread answers.
+/// The memory of an open stream: its task, its state in HTTP/2, and small unread responses.
 const STREAM_BYTES: usize = 16 << 10;
 
 /// What every service needs.
@@ -47,7 +47,7 @@ impl std::ops::Deref for Context {
 /// The place of an open stream or long poll that watches. It is given back at the end.
 pub(crate) struct StreamPlace {
     _place: Place,
-    /// The memory that a stream takes even when it is silent, and for a few unread answers.
+    /// The memory that a stream takes even when it is silent, and for a few unread responses.
     _held: Option<Held>,
 }
 

@@ -44,7 +44,7 @@ pub(crate) struct ZooKeeperFacts {
     pub(crate) received: Counter,
     /// Answers and events.
     pub(crate) sent: Counter,
-    /// The time from requests to their answers, in microseconds: the sum and the longest.
+    /// The time from requests to their responses, in microseconds: the sum and the longest.
     pub(crate) latency: Counter,
     pub(crate) latency_max: AtomicU64,
 }

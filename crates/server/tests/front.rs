@@ -371,7 +371,7 @@ async fn unary_calls_of_a_real_client() {
     assert_eq!((status.code(), status.message()), (tonic::Code::InvalidArgument, "etcdserver: key is not provided"));
     let status = client.call(put_of("odd")).await.unwrap_err();
     assert_eq!(status.message(), "50% of \u{fc}ber\n");
-    // An answer of 8 MiB is larger than the windows of the client.
+    // A response of 8 MiB is larger than the windows of the client.
     let mut client = client;
     let reply = client.call(pb::RangeRequest { limit: 8192, ..Default::default() }).await.unwrap().into_inner();
     assert_eq!(reply.kvs.len(), 8192);

@@ -141,7 +141,7 @@ impl Group {
             keep_value: false,
             keep_session: false,
         };
-        // Without a leader it is refused, which is an answer too.
+        // Without a leader it is refused, which is a reply too.
         if let Ok(ticket) = self.members[at].submit(Txn::of(Op::Put(put))) {
             self.open.insert((at, ticket), key);
         }
@@ -273,7 +273,7 @@ impl Group {
             let index = if random.coin() { head[5].wrapping_add(n + 1) } else { self.some(to, random) };
             [random.below(3), term, index, 0, 0].into_iter().for_each(|n| number(&mut bytes, n));
         }
-        // A disrupting member must not cause a false commit. An answer that rejects is not an
+        // A disrupting member must not cause a false commit. A reply that rejects is not an
         // acknowledgement.
         let commit = if any || random.coin() { self.some(to, random) } else { 0 };
         let is_harmless = commit <= status.committed || commit > status.last_index;

@@ -1,4 +1,4 @@
-//! Applies random entries to the machine and to the naive model, and compares every answer and the
+//! Applies random entries to the machine and to the naive model, and compares every reply and the
 //! whole state.
 //!
 //! A list of entries is drawn from its seed. Each entry is drawn with the model's state in view, so

@@ -1,6 +1,6 @@
 //! Ten short questions, each answered by an experiment.
 //!
-//! The user predicts the answer. Then the story of the question runs, and shows it.
+//! The user predicts the response. Then the story of the question runs, and shows it.
 
 pub struct Question {
     pub question: &'static str,
@@ -16,7 +16,7 @@ pub struct Question {
 
 pub static QUESTIONS: &[Question] = &[
     Question {
-        question: "A client gets no answer and sends its request again. Which request does harm the second time?",
+        question: "A client gets no response and sends its request again. Which request does harm the second time?",
         answers: &["GET /address", "PUT /address", "DELETE /address", "POST /payments"],
         right: 3,
         why: "GET, PUT and DELETE are idempotent: twice is the same as once. POST adds something each time, so it needs \

@@ -174,7 +174,7 @@ impl Lane {
         self.stage.add(self.number, Kind::Mark { to: None }, tone, text.into());
     }
 
-    /// Records something that goes from here to another lane: a request, an answer, a write.
+    /// Records something that goes from here to another lane: a request, a response, a write.
     /// If the next step is a [`mark`](Self::mark) there, it is drawn as the effect.
     pub fn sends(&self, to: &Self, tone: Tone, text: impl Into<String>) {
         self.stage.add(self.number, Kind::Mark { to: Some(to.number) }, tone, text.into());

@@ -267,7 +267,7 @@ mod tests {
         assert_eq!(put.encode_to_vec(), b"\x0a\x01k\x12\x01v\x18\x07");
 
         let event = etcd::mvccpb::Event { r#type: etcd::mvccpb::event::EventType::Delete.into(), ..Default::default() };
-        // Events are field 11 of the answer, with a gap after 7.
+        // Events are field 11 of the response, with a gap after 7.
         let watch = etcd::etcdserverpb::WatchResponse { watch_id: 1, events: vec![event], ..Default::default() };
         assert_eq!(watch.encode_to_vec(), b"\x10\x01\x5a\x02\x08\x01");
 

@@ -37,7 +37,7 @@ func TestReflectionLists(t *testing.T) {
 	stream := must[grpc_reflection_v1.ServerReflection_ServerReflectionInfoClient](t)(
 		grpc_reflection_v1.NewServerReflectionClient(client.ActiveConnection()).ServerReflectionInfo(ctx))
 	request := &grpc_reflection_v1.ServerReflectionRequest{MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}
-	// A server without the service may have already ended the stream. The answer says why.
+	// A server without the service may have already ended the stream. The response says why.
 	if err := stream.Send(request); err != nil && err != io.EOF {
 		t.Fatal(err)
 	}

@@ -214,7 +214,7 @@ type list struct {
 	Items    []object
 }
 
-// call sends a request, and decodes the answer. It returns every status code without an error.
+// call sends a request, and decodes the response. It returns every status code without an error.
 func (s *server) call(ctx context.Context, method, path string, body, into any) (int, error) {
 	var sent bytes.Buffer
 	if body != nil {

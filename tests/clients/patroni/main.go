@@ -334,7 +334,7 @@ func (s *suite) settled(notLed string) (string, error) {
 func (s *suite) write(primary string) error {
 	var last error
 	err := eventually("a row is written", func() bool {
-		// The number makes it safe to repeat this if the first answer was lost.
+		// The number makes it safe to repeat this if the first response was lost.
 		_, last = s.nodes[primary].sql(fmt.Sprintf("insert into rows values (%d) on conflict do nothing", s.rows+1))
 		return last == nil
 	})

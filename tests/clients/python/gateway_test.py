@@ -153,7 +153,7 @@ def test_maintenance(etcd):
 
 
 def pieces(answer):
-    """Returns the objects of a streamed answer, which has one in each line."""
+    """Returns the objects of a streamed response, which has one in each line."""
     import json
     return [json.loads(line) for line in answer.iter_lines() if line]
 

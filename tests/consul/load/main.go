@@ -148,7 +148,7 @@ func shared(product string) []figure {
 		}
 		cpu, elapsed = append(cpu, ms(s.cpu()-before)), append(elapsed, ms(time.Since(started)))
 	}
-	name := fmt.Sprintf("%d readers of one key, put to last answer: server CPU", len(waiters))
+	name := fmt.Sprintf("%d readers of one key, put to last response: server CPU", len(waiters))
 	return []figure{
 		{name, "ms", quantile(cpu, 0.5), 2, 0},
 		{"the same: elapsed time", "ms", quantile(elapsed, 0.5), 0, 0},
@@ -205,7 +205,8 @@ func waiting(product string) []figure {
 	}
 }
 
-// dns asks at a fixed rate, whether or not answers arrive. A lost answer counts as infinitely late.
+// dns asks at a fixed rate, whether or not answers arrive. A lost response counts as infinitely
+// late.
 func dns(product string) []figure {
 	s := start(product, 1)[0]
 	defer stop(s)
@@ -254,7 +255,7 @@ func dns(product string) []figure {
 	name := fmt.Sprintf("%d DNS questions a second: p99 (+Inf: over 1%% were lost)", *questions)
 	return []figure{
 		{name, "ms", p99, 0, 5},
-		{"the same: server CPU for each answer", "us", cpu / float64(answered), 0, 0},
+		{"the same: server CPU for each response", "us", cpu / float64(answered), 0, 0},
 	}
 }
 

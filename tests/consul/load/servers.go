@@ -68,7 +68,7 @@ func stop(servers ...*server) {
 	}
 }
 
-// try returns the body of a successful answer, or nil.
+// try returns the body of a successful response, or nil.
 func (s *server) try(method, path string, timeout time.Duration) []byte {
 	value := strings.NewReader(time.Now().String())
 	request := must(http.NewRequest(method, "http://"+s.http+path, value))
@@ -128,7 +128,7 @@ func (c client) send(method, path string, body []byte) {
 	must(fmt.Fprintf(c, head, method, path, c.RemoteAddr(), len(body), body))
 }
 
-// receive reads a successful answer and returns its index.
+// receive reads a successful response and returns its index.
 func (c client) receive() string {
 	response := must(http.ReadResponse(c.reader, nil))
 	if response.StatusCode != 200 {

@@ -24,7 +24,7 @@ async function until(read, expected) {
 test("keys", async () => {
   assert.equal(await kv.get("keys/a"), undefined);
   assert.equal(await kv.set("keys/a", "1", { flags: 7, cas: 0 }), true);
-  // The client turns the answer `false` into `undefined`.
+  // The client turns the response `false` into `undefined`.
   assert.equal(await kv.set("keys/a", "2", { cas: 0 }), undefined);
   await kv.set("keys/deep/b", Buffer.from([0, 255]));
   const { Value, Flags } = await kv.get("keys/a");

@@ -605,7 +605,7 @@ func watchFilters(c *comparison) {
 	inSync(c, 0)
 }
 
-// progressAnswers counts the answers to one manual progress request. No later message
+// progressAnswers counts the responses to one manual progress request. No later message
 // proves that a response will not come, so it waits for half a second if none is expected.
 func progressAnswers(e *endpoint, stream int, isExpected bool) string {
 	w := e.streams[stream]

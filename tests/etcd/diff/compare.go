@@ -20,7 +20,7 @@ type comparison struct {
 	history  []string
 }
 
-// difference ends a case: the step, and the two answers.
+// difference ends a case: the step, and the two responses.
 type difference struct {
 	step     int
 	what     string
@@ -39,7 +39,7 @@ func indent(text string) string {
 	return strings.ReplaceAll(text, "\n", "\n             ")
 }
 
-// both runs one step on each side and compares the answers. It returns the common answer.
+// both runs one step on each side and compares the responses. It returns the common answer.
 func (c *comparison) both(what string, step func(*endpoint) string) string {
 	c.steps++
 	c.history = append(c.history, what)
@@ -75,7 +75,7 @@ func (c *comparison) eventually(what string, step func(*endpoint) string) string
 	}
 }
 
-// expect checks an answer on which both sides agree, so that a case cannot pass because both fail
+// expect checks a response on which both sides agree, so that a case cannot pass because both fail
 // in the same way.
 func (c *comparison) expect(got, part string) {
 	if !strings.Contains(got, part) {

@@ -36,14 +36,14 @@ type endpoint struct {
 	cluster pb.ClusterClient
 	http    *http.Client
 	streams map[int]*watchStream
-	// The newest revision in the header of any answer.
+	// The newest revision in the header of any response.
 	revision atomic.Int64
 	// When the current case began. None of its leases is older.
 	began time.Time
 	// With strictPrev, a prev_kv that no watcher requested is a difference. The real etcd sends such,
 	// so it is off there.
 	strictPrev bool
-	// tamper changes an answer before it is compared. Only the self-check sets it.
+	// tamper changes a response before it is compared. Only the self-check sets it.
 	tamper func(proto.Message)
 	// tamperHTTP does the same for the body of a gateway answer.
 	tamperHTTP func([]byte) []byte
@@ -105,7 +105,7 @@ var _ encoding.CodecV2 = rawCodec{}
 
 var forceRaw = grpc.ForceCodecV2(rawCodec{})
 
-// raw sends the bytes as a unary request and decodes the answer into reply.
+// raw sends the bytes as a unary request and decodes the response into reply.
 func (e *endpoint) raw(method string, request []byte, reply proto.Message) string {
 	ctx, cancel := limited()
 	defer cancel()
@@ -153,7 +153,7 @@ func (e *endpoint) rangeStream(req *pb.RangeRequest) string {
 	return render(merged)
 }
 
-// keepAlive sends the ids on one stream and returns the answers in order.
+// keepAlive sends the ids on one stream and returns the responses in order.
 func (e *endpoint) keepAlive(ids ...int64) string {
 	ctx, cancel := limited()
 	defer cancel()

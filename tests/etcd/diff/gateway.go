@@ -81,7 +81,7 @@ func gateway(c *comparison, method, path, body string) string {
 	return c.both(fmt.Sprintf("%s %s %s", method, path, shown), func(e *endpoint) string {
 		code, kind, data, err := e.httpDo(method, path, body)
 		if err != nil {
-			return "no answer: " + strings.ReplaceAll(err.Error(), e.addr, "ADDR")
+			return "no response: " + strings.ReplaceAll(err.Error(), e.addr, "ADDR")
 		}
 		return fmt.Sprintf("%d %s %s", code, kind, canonical(data))
 	})
@@ -141,11 +141,11 @@ func gatewayLease(c *comparison) {
 	post(c, "/v3/kv/lease/timetolive", `{"ID":"81"}`)
 }
 
-// lines reads the first `count` JSON objects of a streamed answer.
+// lines reads the first `count` JSON objects of a streamed response.
 func (e *endpoint) lines(path, body string, count int) string {
 	resp, err := e.http.Post("http://"+e.addr+path, "application/json", strings.NewReader(body))
 	if err != nil {
-		return "no answer"
+		return "no response"
 	}
 	defer resp.Body.Close()
 	out := fmt.Sprintf("%d %s\n", resp.StatusCode, resp.Header.Get("Content-Type"))
@@ -232,14 +232,14 @@ func gatewayCluster(c *comparison) {
 	c.both("POST /v3/cluster/member/list", func(e *endpoint) string {
 		code, kind, data, err := e.httpDo(http.MethodPost, "/v3/cluster/member/list", "{}")
 		if err != nil {
-			return "no answer"
+			return "no response"
 		}
 		return fmt.Sprintf("%d %s %s", code, kind, keysOf(data))
 	})
 	c.both("POST /v3/maintenance/status", func(e *endpoint) string {
 		code, kind, data, err := e.httpDo(http.MethodPost, "/v3/maintenance/status", "{}")
 		if err != nil {
-			return "no answer"
+			return "no response"
 		}
 		return fmt.Sprintf("%d %s %s", code, kind, keysOf(data))
 	})
@@ -281,7 +281,7 @@ func httpVersion(c *comparison) {
 	c.both("GET /version", func(e *endpoint) string {
 		code, kind, data, err := e.httpDo(http.MethodGet, "/version", "")
 		if err != nil {
-			return "no answer"
+			return "no response"
 		}
 		var versions map[string]string
 		if err := json.Unmarshal(data, &versions); err != nil {
@@ -306,7 +306,7 @@ func httpHealth(c *comparison) {
 		c.both("GET "+path, func(e *endpoint) string {
 			code, kind, data, err := e.httpDo(http.MethodGet, path, "")
 			if err != nil {
-				return "no answer"
+				return "no response"
 			}
 			lines := strings.Split(string(data), "\n")
 			slices.Sort(lines) // the reference lists its checks in a random order
@@ -317,7 +317,7 @@ func httpHealth(c *comparison) {
 	c.eventually("GET /metrics", func(e *endpoint) string {
 		code, kind, _, err := e.httpDo(http.MethodGet, "/metrics", "")
 		if err != nil {
-			return "no answer"
+			return "no response"
 		}
 		kind, _, _ = strings.Cut(kind, ";")
 		return fmt.Sprintf("%d %s", code, kind)

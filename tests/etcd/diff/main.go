@@ -1,5 +1,5 @@
 // Command diff runs the same operations against a reference (the real etcd) and a subject, and
-// compares every answer.
+// compares every response.
 //
 // The programs depend only on seeds. For a difference, it prints the seed, the step, the operation,
 // both answers, and a command to repeat it. The last line counts how many programs passed and

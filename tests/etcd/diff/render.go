@@ -11,8 +11,8 @@ import (
 	"google.golang.org/protobuf/reflect/protoreflect"
 )
 
-// render prints every field that is set, in the order of the fields. Two answers are equal exactly
-// if their texts are.
+// render prints every field that is set, in the order of the fields. Two responses are equal
+// exactly if their texts are.
 //
 // Ids and terms in response headers are printed as "set", because they always differ between
 // clusters. Unknown fields are printed, too: a field that the reference does not have is a

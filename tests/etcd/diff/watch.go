@@ -13,7 +13,7 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// watchStream records the answers of one Watch stream, by watcher.
+// watchStream records the responses of one Watch stream, by watcher.
 //
 // How events are split into responses depends on timing. So only the events of each watcher are
 // compared, in order. The rules for responses are checked for each side separately: a revision is
@@ -147,7 +147,7 @@ func (w *watchStream) wait(limit time.Duration, condition func() bool) bool {
 	return true
 }
 
-// create sends the request and returns the answer.
+// create sends the request and returns the response.
 func (w *watchStream) create(req *pb.WatchCreateRequest) string {
 	w.mu.Lock()
 	before := len(w.control)
@@ -157,7 +157,7 @@ func (w *watchStream) create(req *pb.WatchCreateRequest) string {
 		return "send: " + err.Error()
 	}
 	if !w.wait(callLimit, func() bool { return len(w.control) > before }) {
-		return "no answer to the create request " + w.ended
+		return "no response to the create request " + w.ended
 	}
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -176,7 +176,7 @@ func (w *watchStream) cancelWatch(id int64) string {
 		return "not live"
 	}
 	if !w.wait(callLimit, func() bool { return !w.live[id] }) {
-		return "no answer to the cancel request"
+		return "no response to the cancel request"
 	}
 	return "canceled"
 }

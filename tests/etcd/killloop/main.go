@@ -604,8 +604,8 @@ func (b *book) verifyHot(values map[string]string, modified map[string]int64) {
 		if number < b.hot[key] {
 			b.problem("K2: %s went back from %d to %d", key, b.hot[key], number)
 		}
-		// Each of the two writers may have one success whose answer was lost. Both increased the number
-		// that they had read by one.
+		// Each of the two writers may have one success whose response was lost. Both increased the
+		// number that they had read by one.
 		if number > b.hot[key]+hotWriters {
 			b.problem("K4: %s is %d, more than %d acknowledged plus %d unknown", key, number, b.hot[key], hotWriters)
 		}

@@ -252,5 +252,5 @@ def _split(reply: Reply, count: int) -> Sequence[Optional[Reply]]:
         answers = []
     if reply.status == 200 and len(answers) == count:
         return answers
-    # This is the answer of a proxy. The member may have received the calls.
+    # This is the response of a proxy. The member may have received the calls.
     return [Answer(reply.status, None)] * count

@@ -36,7 +36,7 @@ from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._steps import Redirectable, awaiting, blocking
 
-# Half of the time for which the service remembers its answers.
+# Half of the time for which the service remembers its responses.
 TIMEOUT_MAX = 300.0
 
 L = TypeVar("L", bound=LockBase)

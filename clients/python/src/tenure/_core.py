@@ -4,7 +4,7 @@ All tries of a change have the same request id, so it happens at most once. A ca
 timeout. If a change was sent but never answered, the call raises `Unknown`, and never another
 error.
 
-The service remembers its answers for ten minutes. So no call lasts longer than half of that, except
+The service remembers its responses for ten minutes. So no call lasts longer than half of that, except
 waits, which the service keeps open.
 """
 
@@ -89,7 +89,7 @@ _SPLIT = (
     "replace`. If the whole cluster is new, restart this program"
 )
 
-# Calls about the whole cluster. They have no namespace, and some of their answers have no header.
+# Calls about the whole cluster. They have no namespace, and some of their responses have no header.
 _OF_CLUSTER = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
 # A placeholder in errors: `run` replaces it by the name of the call.
 _CALL = "this call"
@@ -278,7 +278,7 @@ class Core:
         self, path: str, body: Json, request: Request, wait: float, lease: Optional[Lease] = None
     ) -> Steps[Json]:
         """Makes a change that may have to wait for other clients, for up to `wait` seconds and only
-        while `lease` lasts. If no answer comes, the caller must undo it, using the request id."""
+        while `lease` lasts. If no response comes, the caller must undo it, using the request id."""
         body = {**body, "request": request.meta}
         timeout, one_try = min(wait, 1e9) + self.timeout, WAIT_TRY if wait else None
         return self._call(path, body, timeout, one_try, lease=lease)
@@ -344,8 +344,8 @@ class Core:
                 ):
                     return answer
                 elif answer is None or not isinstance(answer.get("code"), str):
-                    # This is the answer of a proxy, such as a maintenance page. The member may have
-                    # received the request.
+                    # This is the response of a proxy, such as a maintenance page. The member may
+                    # have received the request.
                     who = self.members[member]
                     sent, why = True, f"{who} answered HTTP {reply.status}, but not as Tenure does"
                 elif answer["code"] == "NO_QUORUM":
@@ -367,15 +367,15 @@ class Core:
                 pause = min(pause * 2, PAUSE_MAX)
         why = split or why
         if sent and changes:
-            raise Unknown(f"no answer to {_CALL}, so it may have happened: {why}")
+            raise Unknown(f"no response to {_CALL}, so it may have happened: {why}")
         where = ", ".join(self.members)
         raise Unavailable(f"no server accepted {_CALL}. Is Tenure running at {where}? {why}")
 
     def _choose(self, timeout: float) -> Steps[Optional[NoAnswer]]:
         """Chooses the cluster of this client before its first call. A member that lost its data may
         serve a cluster of its own, so this is the cluster that most members serve, not that of the
-        first answer. Members that were silent are asked again after all others, with more patience.
-        If none answers, the first later answer decides."""
+        first response. Members that were silent are asked again after all others, with more patience.
+        If none answers, the first later response decides."""
         votes, until = Counter[str](), now() + timeout
         count = len(self.members)
         silent = [(self.member + i) % count for i in range(count)]
@@ -401,7 +401,7 @@ class Core:
         return None
 
     def deliver(self, path: str, body: Json, patience: float = 0) -> Steps[Json]:
-        """Makes a change that must arrive, and may be repeated. If no answer comes within the
+        """Makes a change that must arrive, and may be repeated. If no response comes within the
         timeout and `patience`, or if the caller is stopped, the background continues."""
         began, leaving = now(), sys.exc_info()[1]
         # SystemExit, Ctrl-C or a cancelled task: the program must end without waiting for a server.
@@ -434,7 +434,7 @@ class Core:
         then: Optional[Callable[[], Steps[None]]] = None,
     ) -> Steps[None]:
         """Renews a lease until it is lost. The tries are so short that three of them fit into the
-        ttl. `ttl` reads the new ttl from an answer, in milliseconds. `then` runs after each
+        ttl. `ttl` reads the new ttl from a response, in milliseconds. `then` runs after each
         renewal."""
         while lease.lost() is None:
             pause = min(lease.pause(), lease.left())

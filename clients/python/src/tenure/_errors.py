@@ -5,7 +5,7 @@ A change ends in one of four ways:
 - It succeeds.
 - A server refuses it (`Refused`). Nothing has changed.
 - No server accepts it (`Unavailable`). Nothing has changed.
-- It was sent, and no answer came (`Unknown`). It may have happened, or may still happen. Another
+- It was sent, and no response came (`Unknown`). It may have happened, or may still happen. Another
   call would be a new change, so read first to find out.
 """
 
@@ -27,7 +27,7 @@ class Unavailable(Error, ConnectionError):
 
 
 class Unknown(Error, TimeoutError):
-    """The call was sent, and no answer came. It may have happened."""
+    """The call was sent, and no response came. It may have happened."""
 
 
 class Lost(Error):
@@ -70,7 +70,7 @@ class Refused(Error):
         """How many seconds to wait before a retry."""
         self.outcome: str = problem.get("outcome", "not_applied")
         """`not_applied`: nothing has changed. `unknown`: an earlier try of this call may still have
-        happened. `applied`: it happened, and its answer is no longer stored. `none`: the call only
+        happened. `applied`: it happened, and its response is no longer stored. `none`: the call only
         reads."""
 
     def __str__(self) -> str:
@@ -179,5 +179,5 @@ _CLASSES = {
 
 
 def refused(problem: Mapping[str, Any]) -> Refused:
-    """Creates the error for an answer. Codes without their own class become `Refused`."""
+    """Creates the error for a response. Codes without their own class become `Refused`."""
     return _CLASSES.get(problem.get("code", ""), Refused)(problem)

@@ -1,6 +1,6 @@
 """HTTP/1.1 over the standard library, for threads and for asyncio.
 
-A call needs little of HTTP: one request and one answer, on a connection that stays open. General
+A call needs little of HTTP: one request and one response, on a connection that stays open. General
 libraries spend several times as much processor time on that as all the rest of a call.
 
 Each request has a connection to itself, so it never waits behind another one. Nothing is retried
@@ -75,24 +75,24 @@ def locate(url: str) -> Tuple[Origin, bytes, bytes]:
 
 
 class BadAnswer(OSError):
-    """The bytes from the server are not a complete HTTP answer."""
+    """The bytes from the server are not a complete HTTP response."""
 
 
 Reading = Generator[None, bytes, T]
 
 
 class Parser:
-    """Reads one answer from the bytes of a connection. It does no I/O."""
+    """Reads one response from the bytes of a connection. It does no I/O."""
 
     def __init__(self) -> None:
         self.keeps_alive = False
-        """The answer is complete, and the connection can carry another request."""
+        """The response is complete, and the connection can carry another request."""
         self._buffer = bytearray()
         self._reading = self._answer()
         next(self._reading)
 
     def feed(self, data: bytes) -> Optional[Answer]:
-        """Returns the answer once it is complete. Empty `data` is the end of the connection."""
+        """Returns the response once it is complete. Empty `data` is the end of the connection."""
         try:
             self._reading.send(data)
         except StopIteration as end:
@@ -105,7 +105,7 @@ class Parser:
             head = (yield from self._until(b"\r\n\r\n")).lower()
             first = _STATUS.match(head)
             if first is None:
-                raise BadAnswer("the answer is not HTTP/1.1")
+                raise BadAnswer("the response is not HTTP/1.1")
             status, closes = int(first[2]), first[1] == b"0"
         length, is_chunked = None, False
         for name, value in _FRAMING.findall(head):
@@ -114,12 +114,12 @@ class Parser:
                 closes = closes or b"close" in value
             elif name == b"transfer-encoding":
                 if value != b"chunked":
-                    raise BadAnswer("the answer has an unknown transfer-encoding")
+                    raise BadAnswer("the response has an unknown transfer-encoding")
                 is_chunked = True
             elif value.isdigit() and len(value) < 20 and length in (None, int(value)):
                 length = int(value)
             else:
-                raise BadAnswer("the answer has an invalid content-length")
+                raise BadAnswer("the response has an invalid content-length")
         if status in (204, 304):
             body = b""
         elif is_chunked:
@@ -132,7 +132,7 @@ class Parser:
                 self._buffer += data
                 _check_size(len(self._buffer))
             return Answer(status, bytes(self._buffer))
-        # Surplus bytes would be mistaken for the answer to the next request.
+        # Surplus bytes would be mistaken for the response to the next request.
         self.keeps_alive = not closes and not self._buffer
         return Answer(status, body)
 
@@ -141,14 +141,14 @@ class Parser:
         while True:
             found = _CHUNK.match((yield from self._until(b"\r\n")))
             if found is None:
-                raise BadAnswer("the answer has an invalid chunk")
+                raise BadAnswer("the response has an invalid chunk")
             size = int(found[1], 16)
             if size == 0:
                 break
             _check_size(len(body) + size)
             body += yield from self._exactly(size)
             if (yield from self._exactly(2)) != b"\r\n":
-                raise BadAnswer("the answer has an invalid chunk")
+                raise BadAnswer("the response has an invalid chunk")
         while (yield from self._until(b"\r\n")):
             pass  # Trailers.
         return bytes(body)
@@ -156,7 +156,7 @@ class Parser:
     def _until(self, mark: bytes) -> Reading[bytes]:
         while (at := self._buffer.find(mark, 0, HEAD_BYTES_MAX)) < 0:
             if len(self._buffer) >= HEAD_BYTES_MAX:
-                raise BadAnswer("the headers of the answer are too large")
+                raise BadAnswer("the headers of the response are too large")
             self._add((yield))
         taken = bytes(self._buffer[:at])
         del self._buffer[: at + len(mark)]
@@ -177,7 +177,7 @@ class Parser:
 
 def _check_size(size: int) -> None:
     if size > BODY_BYTES_MAX:
-        raise BadAnswer(f"the answer is larger than {BODY_BYTES_MAX >> 20} MiB")
+        raise BadAnswer(f"the response is larger than {BODY_BYTES_MAX >> 20} MiB")
 
 
 C = TypeVar("C", socket.socket, "Connection")

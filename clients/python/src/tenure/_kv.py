@@ -202,7 +202,7 @@ class TxnResult:
 
     succeeded: bool
     answers: Sequence[Json]
-    """The answer of each change, as in the HTTP API."""
+    """The response of each change, as in the HTTP API."""
     failed: Optional[Json] = field(default=None)
     """The first condition that was not met, and the current state."""
 
@@ -223,7 +223,7 @@ def change(
 
         client.change("counters:set", {"name": "visits", "value": 0})
 
-    docs/http.md describes the calls. Numbers of 64 bits are text in the answer.
+    docs/http.md describes the calls. Numbers of 64 bits are text in the response.
     """
     try:
         return (yield from on._core.change(f"/v1/{call}", body or {}, timeout))

@@ -135,7 +135,7 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
 
 
 def _take_back(core: Core, body: Json, request: Request) -> Steps[None]:
-    """Ends an attempt that may have been granted although no answer came: nothing was done. If this
+    """Ends an attempt that may have been granted although no response came: nothing was done. If this
     fails, the attempt expires, and `on_death` decides."""
     with contextlib.suppress(Error):
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)

@@ -1,10 +1,10 @@
 """Request ids, which make it safe to retry a change.
 
-The service remembers the answer to each id. A client numbers its changes in a *series*, and each
-change acknowledges the answers that the client has received, so that the service can forget them.
+The service remembers the response to each id. A client numbers its changes in a *series*, and each
+change acknowledges the responses that the client has received, so that the service can forget them.
 A UUID for each change would occupy a place for ten minutes.
 
-A number is never used for two changes, and an answer that may still be needed is not acknowledged.
+A number is never used for two changes, and a response that may still be needed is not acknowledged.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ import threading
 from typing import Any, Dict, Set
 
 # How far the numbers of a series may be ahead of its oldest open one. For changes this is the limit
-# of the service. Waits stay open for hours, and no later answer is acknowledged during that time.
+# of the service. Waits stay open for hours, and no later response is acknowledged during that time.
 CHANGES_SPAN = 1000
 WAITS_SPAN = 64
 

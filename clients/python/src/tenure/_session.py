@@ -83,7 +83,7 @@ def start_with(
 ) -> Steps[Tuple[S, Json]]:
     """Creates a session together with the first operation under it. If that is refused, no session
     is created."""
-    # We choose the id, so that the session can be ended even if no answer comes.
+    # We choose the id, so that the session can be ended even if no response comes.
     id = secrets.randbelow(2**63 - 1) + 1
     host = socket.gethostname()
     wanted = {
@@ -93,7 +93,7 @@ def start_with(
         "metadata": {"host": host, "pid": str(os.getpid())},
     }
     operations = [{"session_create": wanted}, *([first(id)] if first else [])]
-    # The ttl counts from the first try, even if a later one gets the answer.
+    # The ttl counts from the first try, even if a later one gets the response.
     sent = now()
     try:
         answer = yield from core.change("/v1/txn:run", {"then": operations})

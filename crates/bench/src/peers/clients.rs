@@ -83,7 +83,7 @@ impl Redis {
 impl<S: AsyncRead + Unpin + Send> Redis<S> {
     async fn answer(&mut self) -> Result<Resp> {
         let line = self.0.line().await?.to_owned();
-        let (kind, rest) = line.split_at_checked(1).context("an empty answer")?;
+        let (kind, rest) = line.split_at_checked(1).context("an empty response")?;
         Ok(match kind {
             "+" => Resp::Text(rest.into()),
             ":" => Resp::Number(rest.parse()?),
@@ -473,7 +473,7 @@ impl NatsQueue {
         Ok(queue)
     }
 
-    /// Publishes and waits for one answer. Returns the subject for a reply to it, and its body.
+    /// Publishes and waits for one response. Returns the subject for a reply to it, and its body.
     async fn request(&mut self, subject: &str, body: &[u8]) -> Result<(String, Vec<u8>)> {
         let mut b = format!("PUB {subject} {} {}\r\n", self.inbox, body.len()).into_bytes();
         b.extend_from_slice(body);

@@ -49,7 +49,7 @@ struct Work {
 enum What {
     /// Enqueue, receive and acknowledge a job of 256 bytes, one request after the other.
     Queue,
-    /// The same, but requests that need no earlier answer are sent together.
+    /// The same, but requests that need no earlier response are sent together.
     QueueTogether,
     /// Tenure begins and completes a record. The peers insert a key or return the existing one;
     /// each key is asked for twice.

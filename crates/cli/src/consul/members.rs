@@ -95,7 +95,7 @@ impl Members {
         Err(format!("{NO_LEADER}: no member with a majority answers ({})", why.join("; ")))
     }
 
-    /// The body of an answer with status 200.
+    /// The body of a response with status 200.
     pub(super) async fn call(&self, method: Method, path: &str, body: impl Into<Bytes>) -> Result<Bytes, String> {
         let (head, body) = self.send((&method, path), HeaderMap::new(), body.into()).await?.into_parts();
         let body = body.collect().await.map_err(|error| error.message().to_owned())?.to_bytes();

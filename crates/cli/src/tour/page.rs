@@ -1,7 +1,7 @@
 //! The tour in a browser, for `tenure tour --serve` and for `/tour/` of a member.
 //!
 //! GET returns the files of `web/tour/` and the texts of the stories. POST to the name of a story
-//! runs it, and the answer is a line of JSON for each event, with the picture so far.
+//! runs it, and the response is a line of JSON for each event, with the picture so far.
 //!
 //! Each story runs in a child process, so it shares no memory, log, metrics or signals with a real
 //! member, and its panic cannot stop one. The child ends and removes its directory when its input
@@ -151,7 +151,8 @@ fn start(story: &'static Story) -> Response<TourBody> {
         if let Err(error) = relay(story, &lines).await {
             let _ = lines.send(json!({ "error": format!("The story could not run: {error}.") }).to_string());
         }
-        // The turn is free before the answer ends, so the caller can start the next story at once.
+        // The turn is free before the response ends, so the caller can start the next story at
+        // once.
         drop(turn);
     });
     let frames = UnboundedReceiverStream::new(receiver).map(|line| Ok(Frame::data(Bytes::from(line + "\n"))));

@@ -140,7 +140,7 @@ impl Terminal {
         wait_for(question, || self.shown.lock().unwrap().ends_with(question));
         self.process.stdin.as_mut().unwrap().write_all(line.as_bytes()).unwrap();
         let is_read = || !self.shown.lock().unwrap().ends_with(question);
-        wait_for("the answer to be read", is_read);
+        wait_for("the response to be read", is_read);
     }
 
     fn end(mut self) -> (i32, String) {

@@ -283,7 +283,7 @@ async fn grpc(server: &Server, path: &str, content_type: &str, body: &[u8]) -> G
     let (response, mut send) = client.send_request(request.body(()).unwrap(), false).unwrap();
     // A server that refuses after the head may not read the body.
     let _ = send.send_data(Bytes::copy_from_slice(body), true);
-    let response = tokio::time::timeout(LIMIT, response).await.expect("an answer in time");
+    let response = tokio::time::timeout(LIMIT, response).await.expect("a response in time");
     let answer = match response {
         Err(error) => GrpcAnswer { http_status: 0, grpc_status: Some(13), message: error.to_string() },
         Ok(response) => {

@@ -102,7 +102,7 @@ fn every_call_of_the_api_can_be_made() {
     let list = ok(at, &["call"]);
     assert!(["queues:receive", "locks:get", "users:get", "status"].iter().all(|call| list.contains(call)), "{list}");
     let added = json(at, &["call", "queues:enqueue", r#"{"queue":"q","jobs":[{"payload":"x"}]}"#]);
-    // The answer is JSON in any case, and `-` reads the request from standard input.
+    // The response is JSON in any case, and `-` reads the request from standard input.
     let received = tenure_fed(at, &["call", "queues:receive", "-"], r#"{"queues":["q"]}"#);
     let received: Value = serde_json::from_str(&received.out).unwrap_or_else(|_| panic!("{received:?}"));
     assert_eq!((&received["jobs"][0]["id"], &received["jobs"][0]["payload"]), (&added["jobs"][0]["id"], &"x".into()));

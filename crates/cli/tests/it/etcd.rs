@@ -138,7 +138,7 @@ const DASHBOARDS: &[(&str, &str, &[&str])] = &[
 /// They also use `etcd_disk_backend_commit_duration_seconds`, which does not exist here. COMPAT.md
 /// explains it.
 fn public_dashboards_and_alerts_have_their_figures(members: &[Member]) {
-    // Some metrics exist only on the leader, and only after the first answer to a heartbeat.
+    // Some metrics exist only on the leader, and only after the first response to a heartbeat.
     let all = || members.iter().map(|member| member.server.get("/metrics").body).collect::<String>();
     wait_for("the round-trip time of a heartbeat", || all().contains("etcd_network_peer_round_trip_time"));
     let pages = all();

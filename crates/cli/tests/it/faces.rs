@@ -1,4 +1,4 @@
-//! Bad input for every call, over gRPC, as JSON and on the pipeline. The answer must be the same
+//! Bad input for every call, over gRPC, as JSON and on the pipeline. The response must be the same
 //! each time.
 //!
 //! - `f1`: an unknown namespace is NOT_FOUND for every call that has one, whatever else is missing.
@@ -87,7 +87,7 @@ impl Outcome {
         }
         let details = Details::decode(status.details()).unwrap().details;
         let error = details.first().map(|any| v1::Error::decode(&any.value[..]).unwrap());
-        // Without a native error, the answer does not come from a service.
+        // Without a native error, the response does not come from a service.
         error.map_or_else(|| Self { code: format!("gRPC {status}"), ..Self::default() }, Self::of)
     }
 
@@ -149,7 +149,7 @@ impl Faces {
     }
 
     /// Makes any call as a stream of one message, which is the same on the wire. Returns the first
-    /// answer.
+    /// response.
     async fn raw(&mut self, method: &MethodDescriptor, message: Bytes) -> Outcome {
         self.grpc.ready().await.unwrap();
         let path = path(method).parse().unwrap();
@@ -158,7 +158,7 @@ impl Faces {
             self.grpc.streaming(stream, path, Raw).await?.into_inner().message().await
         };
         let answer = tokio::time::timeout(LIMIT, call).await;
-        match answer.unwrap_or_else(|_| panic!("no answer of {}", short(method))) {
+        match answer.unwrap_or_else(|_| panic!("no response of {}", short(method))) {
             Ok(_) => Outcome::default(),
             Err(status) => Outcome::of_status(&status),
         }
@@ -188,7 +188,7 @@ impl Faces {
         let request = v1::Request { id: self.next, method: path(method), body: message.encode_to_vec().into() };
         self.requests.send(v1::Requests { requests: vec![request] }).await.unwrap();
         let replies = tokio::time::timeout(LIMIT, self.replies.message()).await;
-        let reply = replies.expect("an answer in time").unwrap().unwrap().replies.pop().unwrap();
+        let reply = replies.expect("a response in time").unwrap().unwrap().replies.pop().unwrap();
         assert_eq!(reply.id, self.next);
         match reply.result.unwrap() {
             v1::reply::Result::Error(error) => Outcome::of(error),

@@ -1,4 +1,4 @@
-//! Every command that prints an answer supports every format, and programs can parse theirs.
+//! Every command that prints a response supports every format, and programs can parse theirs.
 
 use std::collections::BTreeMap;
 
@@ -60,7 +60,7 @@ fn check(words: &[String], format: &str, text: &str) {
             assert!(item.is_object(), "{words:?}: {text}");
         }),
         "yaml" => assert!(text.contains(':') || text.trim() == "[]", "{words:?}: {text}"),
-        // An answer to `call` has no name, and stays JSON.
+        // A response to `call` has no name, and stays JSON.
         "name" if words[0] != "call" => {
             assert!(!text.contains('{') && !text.contains(':'), "{words:?} prints names alone: {text}")
         }

@@ -5,7 +5,7 @@
 //!   never answers with an internal error, and bad input changes nothing. The calls come from the
 //!   description, so new ones are tested automatically. `faces.rs` tests the other APIs.
 //! - `h2`: `/openapi.json` is a valid document.
-//! - `h3`: the commands in docs/http.md have the answers that the page shows.
+//! - `h3`: the commands in docs/http.md have the responses that the page shows.
 //! - `h4`: `ETag`, `If-Match` and `If-None-Match`.
 //! - `h5`: the statements in the proto files and the documentation are true (`claims.txt`).
 
@@ -209,7 +209,7 @@ fn h2_a_public_validator_and_a_client_generator_accept_the_description() {
 }
 
 /// Runs the commands of the page from top to bottom in one shell, against a fresh member. The page
-/// must show their answers. `UPDATE=1` writes the answers into the page.
+/// must show their responses. `UPDATE=1` writes the responses into the page.
 #[test]
 #[ignore = "needs curl, jq"]
 fn h3_the_page_shows_the_answers_of_its_commands() {
@@ -241,7 +241,10 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
         has_header |= answer.contains("\"header\"");
         let is_same = masked(&answer) == masked(example.answer);
         if !is_same {
-            wrong.push(format!("{}\nthe page says\n{}\nand the answer is\n{answer}", example.commands, example.answer));
+            wrong.push(format!(
+                "{}\nthe page says\n{}\nand the response is\n{answer}",
+                example.commands, example.answer
+            ));
         }
         // If only variable values differ, the page keeps its text.
         let answer = if is_same { example.answer } else { &answer };
@@ -253,11 +256,11 @@ fn h3_the_page_shows_the_answers_of_its_commands() {
     if std::env::var_os("UPDATE").is_some() {
         fs::write(&file, fresh + rest).unwrap();
     } else {
-        assert!(wrong.is_empty(), "{}\n(UPDATE=1 writes the answers into the page)", wrong.join("\n\n"));
+        assert!(wrong.is_empty(), "{}\n(UPDATE=1 writes the responses into the page)", wrong.join("\n\n"));
     }
 }
 
-/// A block of commands with the text in front of it, and the answer that the page shows.
+/// A block of commands with the text in front of it, and the response that the page shows.
 struct Example<'p> {
     text: &'p str,
     commands: &'p str,
@@ -465,7 +468,7 @@ impl Claims<'_> {
             } else if let Ok(status) = word.parse::<u16>() {
                 self.check(line, status, rest, &answer)?;
             } else if word == "until" {
-                // Repeat the call until the answer fits.
+                // Repeat the call until the response fits.
                 let (status, rest) = rest.split_once(' ').unwrap_or((rest, ""));
                 let (verb, call) = last.ok_or("nothing was called")?;
                 let until = std::time::Instant::now() + LIMIT;
@@ -485,7 +488,7 @@ impl Claims<'_> {
                 let (word, rest) = if word == "waiting" { rest.split_once(' ').unwrap() } else { (word, rest) };
                 last = Some((word, rest));
                 let call = self.call(word, rest, std::mem::take(&mut headers));
-                // A stream is read until it has sent as many answers as the claim expects.
+                // A stream is read until it has sent as many responses as the claim expects.
                 let count = if lines.peek().is_some_and(|next| next.starts_with("...")) {
                     lines.next().unwrap().trim_start_matches("...").trim().parse().unwrap()
                 } else {

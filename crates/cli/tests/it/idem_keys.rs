@@ -77,7 +77,7 @@ async fn send(address: &str, method: &'static str, path: &'static str, headers: 
     response.unwrap().unwrap()
 }
 
-/// An answer with its headers.
+/// A response with its headers.
 async fn raw(address: &str, headers: &str, body: &str) -> String {
     use std::io::{Read as _, Write as _};
     let head = format!(
@@ -128,7 +128,7 @@ async fn a_service_runs_each_key_once() {
     let large = ask(&address, "POST", "/orders", "idempotency-key: l\r\n", &long).await;
     assert_eq!((large.status, &*kind(&large)), (413, "request-too-large"));
 
-    // Of twenty requests at once, one runs. Retries get its answer, with or without quotes around
+    // Of twenty requests at once, one runs. Retries get its response, with or without quotes around
     // the key.
     let closed = orders.gate.write().await;
     let mut at_once = tokio::task::JoinSet::new();
@@ -166,12 +166,12 @@ async fn a_service_runs_each_key_once() {
     assert!(raw.contains("content-encoding: identity") && raw.contains("idempotent-replayed: true"), "{raw}");
     assert!(!raw.contains("set-cookie") && !raw.contains("traceparent"), "{raw}");
 
-    // The status decides whether an answer is stored, unless the service sets the outcome.
+    // The status decides whether a response is stored, unless the service sets the outcome.
     let said = async |key: &str, headers: &str| {
         ask(&address, "POST", "/status", &format!("idempotency-key: {key}\r\n{headers}"), "").await.status
     };
     assert_eq!(said("s1", "x-status: 404\r\n").await, 404);
-    assert_eq!(said("s1", "x-status: 200\r\n").await, 404, "a refusal is an answer");
+    assert_eq!(said("s1", "x-status: 200\r\n").await, 404, "a refusal is a response");
     assert_eq!(said("s2", "x-status: 429\r\n").await, 429);
     assert_eq!(said("s2", "x-status: 200\r\n").await, 200, "a refusal that may be temporary is not stored");
     assert_eq!(said("s3", "x-status: 500\r\nx-outcome: final\r\n").await, 500);
@@ -183,7 +183,7 @@ async fn a_service_runs_each_key_once() {
     let dead = ask(&address, "POST", "/status", "idempotency-key: s5\r\nx-status: 200\r\n", "").await;
     assert_eq!((dead.status, &*kind(&dead)), (409, "needs-reconcile"));
 
-    // An answer that is too large to store is sent once. Retries are refused.
+    // A response that is too large to store is sent once. Retries are refused.
     let first = ask(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;
     assert_eq!((first.status, first.body.len()), (200, 300_000));
     let second = ask(&address, "POST", "/large", "idempotency-key: big\r\n", "").await;

@@ -1,5 +1,5 @@
-//! No single client can block a server: requests, unread answers and the work that they cause have
-//! limits, and other clients are served meanwhile.
+//! No single client can block a server: requests, unread responses and the work that they cause
+//! have limits, and other clients are served meanwhile.
 
 /// The cost of transactions.
 mod transactions {
@@ -252,7 +252,7 @@ mod leaving {
         };
         let mut deaf: Vec<TcpStream> = (0..20).map(ask).collect();
         for stream in &mut deaf {
-            // The answer has begun, and the rest of it is not read.
+            // The response has begun, and the rest of it is not read.
             stream.set_read_timeout(Some(LIMIT)).unwrap();
             stream.read_exact(&mut [0; 16]).unwrap();
         }
@@ -309,7 +309,7 @@ mod watchers {
         pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(create)) }
     }
 
-    /// A gRPC call whose answers are read only on demand.
+    /// A gRPC call whose responses are read only on demand.
     struct Call {
         requests: SendStream<Bytes>,
         response: Option<h2::client::ResponseFuture>,
@@ -343,7 +343,7 @@ mod watchers {
 
         async fn read<M: prost::Message + Default>(&mut self) -> M {
             let next = tokio::time::timeout(LIMIT, self.next());
-            M::decode(next.await.expect("an answer in time")).unwrap()
+            M::decode(next.await.expect("a response in time")).unwrap()
         }
 
         async fn next(&mut self) -> Bytes {
@@ -470,7 +470,7 @@ mod watchers {
         assert!(grown < 400 << 20, "{} MiB more", grown >> 20);
     }
 
-    /// The server stops reading requests while their answers are not read.
+    /// The server stops reading requests while their responses are not read.
     #[tokio::test]
     async fn answers_to_requests_are_bounded() {
         let server = Server::start(&[]);
@@ -508,7 +508,7 @@ mod watchers {
             () = endless => {}
             stalled = tokio::time::timeout(LIMIT, stalled) => stalled.expect("the server stops reading"),
         }
-        // It continues when the answers are read.
+        // It continues when the responses are read.
         assert!(watch.read::<pb::WatchResponse>().await.created);
         for _ in 0..20_000 {
             assert_eq!(watch.read::<pb::WatchResponse>().await.watch_id, -1);
@@ -544,7 +544,7 @@ mod work {
             }
         });
         assert_eq!(server.post("/v1/configs:publish", r#"{"key":"a","content":"{}"}"#).status, 200);
-        // Callers that do not wait for the answer leave no work behind either.
+        // Callers that do not wait for the response leave no work behind either.
         for _ in 0..8 {
             let head =
                 format!("POST /v1/configs:set-schema HTTP/1.1\r\nhost: x\r\ncontent-length: {}\r\n\r\n", set.len());

@@ -607,7 +607,9 @@ fn a_stale_read_reports_its_age() {
     // was committed.
     alone.server.kill();
     alone.begin_again(&[]);
-    wait_for("a stale answer", || tenure(alone.address(), &["get", "k", "--stale"]).err.contains(", of unknown age\n"));
+    wait_for("a stale response", || {
+        tenure(alone.address(), &["get", "k", "--stale"]).err.contains(", of unknown age\n")
+    });
 }
 
 // How members recognise each other.
@@ -695,7 +697,7 @@ fn members_that_were_off_for_years_find_each_other() {
         let (name, peer) = (member.name.clone(), member.peer.clone());
         member.server.begin_years_later(&["--name", &name, "--peer-listen", &peer, "--auto-tls"]);
     }
-    wait_for("an answer after eleven years", || trusting(&["get", "k"]).out == "v");
+    wait_for("a response after eleven years", || trusting(&["get", "k"]).out == "v");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 fn etcd(server: &Server, path: &str, body: &Value) -> Value {
     let answer = server.post(&format!("/v3/{path}"), body.to_string());
     assert_eq!(answer.status, 200, "{path}: {}", answer.body);
-    // The answer of a stream comes in a chunk.
+    // The response of a stream comes in a chunk.
     let json = answer.body.find('{').unwrap()..=answer.body.rfind('}').unwrap();
     serde_json::from_str(&answer.body[json]).unwrap()
 }

@@ -61,7 +61,7 @@ impl ZooKeeperClient {
         self.stream.write_all(&sized(&[&1_i32.to_be_bytes(), &kind.to_be_bytes(), body].concat())).unwrap();
     }
 
-    /// The error code of the next answer.
+    /// The error code of the next response.
     fn code(&mut self) -> i32 {
         int(&self.frame().expect("the connection is open"), 12)
     }

@@ -2,8 +2,8 @@
 //!
 //! - Every block `sh` is pasted as a whole into an interactive bash on a terminal of 80 columns.
 //!   `RECIPES_SHELL='zsh -f'` selects another shell, and `--nocapture` shows the screen.
-//! - A block `text` is the answer to the block `sh` before it. Its lines must appear in that order,
-//!   and `...` stands for any text. An error that the answer does not show fails the test.
+//! - A block `text` is the response to the block `sh` before it. Its lines must appear in that
+//!   order, and `...` stands for any text. An error that the response does not show fails the test.
 //! - All pages run one after the other on one server, with the default ports and one database.
 //! - `cargo run` starts the program under test.
 //!
@@ -145,7 +145,7 @@ fn blocks(page: &str) -> impl Iterator<Item = (&str, &str)> {
     page.split("\n```").skip(1).step_by(2).map(|block| block.split_once('\n').unwrap())
 }
 
-/// A block of commands, and the lines of its answer.
+/// A block of commands, and the lines of its response.
 struct Step {
     commands: String,
     answer: Vec<String>,
@@ -156,7 +156,7 @@ fn steps(page: &str) -> Vec<Step> {
     for (language, block) in blocks(page) {
         match language {
             "sh" => steps.push(Step { commands: block.to_owned(), answer: Vec::new() }),
-            "text" => steps.last_mut().expect("an answer has commands").answer.extend(block.lines().map(String::from)),
+            "text" => steps.last_mut().expect("a response has commands").answer.extend(block.lines().map(String::from)),
             "crontab" | "python" | "rust" => continue,
             _ => panic!("use `sh` for commands and `text` for answers, not `{language}`:\n{block}"),
         }
@@ -270,7 +270,7 @@ struct Terminal {
 }
 
 impl Terminal {
-    /// Pastes the blocks of a page, and compares the answers.
+    /// Pastes the blocks of a page, and compares the responses.
     fn follow(&mut self, steps: &[Step]) {
         for Step { commands, answer } in steps {
             let mut expected = answer.iter().peekable();

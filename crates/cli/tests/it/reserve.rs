@@ -5,7 +5,7 @@ use crate::supervise::{Process, SHORT_TTL, tenure_at};
 use rustix::process::Signal;
 use serde_json::{Value, json};
 
-/// The answer to `pools:get`: the pool, its holds and its waiters.
+/// The response to `pools:get`: the pool, its holds and its waiters.
 fn pool(at: &str, name: &str) -> Value {
     json(at, &["call", "pools:get", &json!({ "name": name }).to_string()])
 }

@@ -47,7 +47,7 @@ async fn a_busy_client_leaves_little_to_remember() {
     let server = Server::start(&[]);
     let client = connect(&server);
     let queue = client.queue("jobs");
-    // After the first answer, the client knows the features of the cluster.
+    // After the first response, the client knows the features of the cluster.
     client.put("first", "1").await.unwrap();
     for round in 0..200 {
         let mut puts = tokio::task::JoinSet::new();
@@ -68,7 +68,7 @@ async fn waits_sessions_and_the_rest_leave_little_to_remember() {
     let client = connect(&server);
     let [holder, other] = [client.session().ttl(HOUR).await.unwrap(), client.session().ttl(HOUR).await.unwrap()];
     let held = holder.lock("held").await.unwrap();
-    // This wait stays open until the end, so later answers in its series cannot be forgotten.
+    // This wait stays open until the end, so later responses in its series cannot be forgotten.
     let waiter = other.clone();
     let waiting = tokio::spawn(async move { waiter.lock("held").wait(HOUR).await });
     until("it waits", async || client.lock_info("held").await.unwrap().waiter_count > 0).await;
@@ -153,7 +153,7 @@ async fn few_are_kept(server: &Server, max: u32) {
     until(&format!("at most {max} responses are kept"), async || (1.0..=f64::from(max)).contains(&kept())).await;
 }
 
-/// Polls a call once: the request is sent, and the answer is not read.
+/// Polls a call once: the request is sent, and the response is not read.
 async fn start<F: Future>(call: F) -> Pin<Box<F>> {
     let mut call = Box::pin(call);
     let waits = poll_fn(|cx| Poll::Ready(call.as_mut().poll(cx).is_pending())).await;
@@ -161,7 +161,7 @@ async fn start<F: Future>(call: F) -> Pin<Box<F>> {
     call
 }
 
-/// A caller may be dropped after its answer has arrived but before it was read, for example in a
+/// A caller may be dropped after its response has arrived but before it was read, for example in a
 /// `select!` or an aborted task.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_grant_that_nobody_takes_is_given_back() {

@@ -633,7 +633,7 @@ fn the_secure_port_of_a_zoo_cfg_needs_a_certificate() {
     fs::write(&file, lines).unwrap();
     let _server = Server::begin_by(Command::new(TENURE).arg("zookeeper").arg(file), directory, "");
     let flags = ["-cert", &text(&client.cert), "-key", &text(&client.key)];
-    wait_for("an answer", || answers_with_tls(&address, &flags));
+    wait_for("a response", || answers_with_tls(&address, &flags));
     assert!(!answers_with_tls(&address, &[]) && ZooKeeperClient::try_connect(&address).is_none());
 }
 

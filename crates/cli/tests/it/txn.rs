@@ -164,7 +164,7 @@ fn configuration_and_services_in_one_commit() {
     assert_eq!(tenure_fed(&server.address, &["txn"], &txn).code, 10);
 }
 
-/// A retry gets the original answer, even if the change would no longer be allowed.
+/// A retry gets the original response, even if the change would no longer be allowed.
 #[test]
 fn a_retry_of_a_change_that_was_checked_is_answered_from_memory() {
     let server = Server::start(&[]);

@@ -224,7 +224,7 @@ async fn a_request_is_answered_once<DB: Served>() {
         }
         tx.commit().await.map(|()| stored)
     };
-    // Concurrent calls: one of them does the work, and the others get its answer.
+    // Concurrent calls: one of them does the work, and the others get its response.
     let (a, b, c, d) = tokio::join!(ask("amount=5"), ask("amount=5"), ask("amount=5"), ask("amount=5"));
     let mut answers: Vec<_> = [a, b, c, d].into_iter().map(Result::unwrap).collect();
     answers.sort();

@@ -1,5 +1,5 @@
 //! The list of all calls, and what is made of it: the messages that the log carries, and their
-//! answers.
+//! replies.
 //!
 //! A caller sends a message of `tenure.v1`. The log carries that same message, and the rule that
 //! applies it returns the message of the reply. Nothing is copied into other types on the way, so a
@@ -181,7 +181,7 @@ macro_rules! declare_changes {
         }
 
         impl Answer {
-            /// The answer in a transaction. `None` if the call cannot be part of one.
+            /// The reply in a transaction. `None` if the call cannot be part of one.
             pub fn into_txn(self) -> Option<v1::txn_answer::Answer> {
                 match self {
                     $(Self::$name(it) => Some(v1::txn_answer::Answer::$name(it)),)*
@@ -242,7 +242,7 @@ macro_rules! declare_changes {
             }
 
             fn read(r: &mut Reader<'_>, _: &'static str) -> Result<Self, DecodeError> {
-                match r.varint("an answer")? {
+                match r.varint("a response")? {
                     $($number => read_message(r, "a call", $number).map(Self::$name),)*
                     number => Err(DecodeError::UnknownNumber { what: "answer", number }),
                 }
@@ -273,7 +273,7 @@ macro_rules! declare_reads {
         /// A message that reads the state.
         pub enum Look { $($name(v1::$request),)* }
 
-        /// Its answer, without header.
+        /// Its reply, without header.
         pub enum Found { $($name(<v1::$request as Method>::Reply),)* }
 
         impl Look {
@@ -321,7 +321,7 @@ fn with_header(header: &v1::Header, reply: &impl Plain) -> Bytes {
     b.into()
 }
 
-/// Writes the message of a call or an answer after its number.
+/// Writes the message of a call or a reply after its number.
 #[inline(never)]
 fn write_message(b: &mut Vec<u8>, number: u64, message: &impl Plain) {
     b.varint(number);

@@ -61,7 +61,7 @@ coded_struct! {
     #[derive(Copy, Default, Eq, PartialOrd, Ord)]
     pub struct Origin as "an origin" {
         pub member: MemberId,
-        /// Drawn at each start of the member, so that an answer never reaches a caller of an
+        /// Drawn at each start of the member, so that a reply never reaches a caller of an
         /// earlier boot.
         pub boot: u64,
         pub first: u64,
@@ -88,7 +88,7 @@ coded_struct! {
         /// `None` if the proof cannot end before the transaction is applied, such as a certificate.
         pub proof: Option<Proof>,
         pub namespace: NamespaceId,
-        /// With an id, a retry by the same user gets the first answer; see `requests.rs`.
+        /// With an id, a retry by the same user gets the first reply; see `requests.rs`.
         pub request: Option<RequestId>,
         /// All of these locks must be held, or the transaction is refused with `Rejection::Fenced`.
         pub requires: Vec<RequireLock>,
@@ -362,7 +362,7 @@ coded_enum! {
         } = 19,
 
         /// A client of the tree connects to its session, which has this secret. From now on its
-        /// older connection cannot write. The answer has the token of the new connection.
+        /// older connection cannot write. The reply has the token of the new connection.
         ///
         /// A member that has stalled may send this after the client has given up on it and gone
         /// to another one. So the session stays where it is, and the token is 0, if the client
@@ -781,7 +781,7 @@ pub enum Limit {
     RingChanges = 6,
     /// Keys that one transaction may read: see `budget.rs`.
     TxnKeys = 7,
-    /// Bytes of the answer to one transaction.
+    /// Bytes of the reply to one transaction.
     TxnAnswerBytes = 8,
 }
 

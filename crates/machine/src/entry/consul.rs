@@ -1,5 +1,5 @@
 //! What Consul's clients share: keys, sessions, the catalog and events, the operations on them, and
-//! their answers.
+//! their replies.
 //!
 //! Fields that no rule reads are kept as the JSON text that the API has checked.
 
@@ -279,7 +279,7 @@ coded_struct! {
     pub struct Write as "a write of Consul" {
         pub ops: Vec<Op>,
         /// A transaction is refused with every operation that failed: each is a fact of the
-        /// refusal, named by its index. Otherwise the first failure is the answer.
+        /// refusal, named by its index. Otherwise the first failure is the reply.
         pub is_txn: bool,
     }
 }
@@ -443,7 +443,7 @@ impl Write {
 }
 
 coded_enum! {
-    pub enum Reply as "an answer of Consul" {
+    pub enum Reply as "a response of Consul" {
         /// The results of all operations, in order. An operation has any number of them.
         Done(Vec<Row>) = 1,
         /// A compare failed, or a lock was not free. Nothing was changed.

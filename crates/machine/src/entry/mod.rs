@@ -1,4 +1,4 @@
-//! What the log carries, and the answers: types, encodings, and the checks that need no state.
+//! What the log carries, and the replies: types, encodings, and the checks that need no state.
 
 pub(crate) mod calls;
 pub(crate) mod check;

@@ -1,4 +1,4 @@
-//! The answers of the state machine. A rejection is also an answer: it is equal on every member, is
+//! The replies of the state machine. A rejection is also a reply: it is equal on every member, is
 //! remembered, and carries its facts.
 
 use crate::entry::calls::Answer;
@@ -17,11 +17,11 @@ use std::sync::Arc;
 const REPLY_FORMAT: u8 = 1;
 
 coded_struct! {
-    /// The answer to one transaction.
+    /// The reply to one transaction.
     pub struct Reply as "a reply" {
         /// The revision of the commit, or the current one if nothing was committed.
         pub revision: Revision,
-        /// Whether this is the remembered answer to an earlier try.
+        /// Whether this is the remembered reply to an earlier try.
         pub replayed: bool,
         pub result: Result<TxnReply, Rejection>,
     }
@@ -84,7 +84,7 @@ coded_enum! {
         Consul(consul::Reply) = 19,
         /// The compare that failed.
         Failed(Box<Failed>) = 48,
-        /// The answer to a call of the native API: the message of its reply.
+        /// The reply to a call of the native API: the message of its reply.
         Call(Arc<Answer>) = 49,
         /// The result of a tick of a schedule.
         Ticked(Ticked) = 50,
@@ -527,7 +527,7 @@ pub struct Applied {
 }
 
 impl Applied {
-    /// Whether a caller at this member waits for the answer.
+    /// Whether a caller at this member waits for the reply.
     pub(crate) fn is_awaited(&self, ticket: Ticket) -> bool {
         self.callers.is_none_or(|callers| callers == (ticket.member, ticket.boot))
     }

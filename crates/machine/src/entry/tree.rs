@@ -1,4 +1,4 @@
-//! Changes of the tree that ZooKeeper's clients share, and their answers.
+//! Changes of the tree that ZooKeeper's clients share, and their replies.
 
 use std::sync::Arc;
 
@@ -226,8 +226,8 @@ coded_enum! {
 }
 
 coded_enum! {
-    /// The answer to a [`TreeWrite`].
-    pub enum TreeReply as "an answer of the tree" {
+    /// The reply to a [`TreeWrite`].
+    pub enum TreeReply as "a response of the tree" {
         /// For each change its result.
         Done(Vec<TreeResult>) = 1,
         /// Nothing was changed, because of this change.

@@ -1,5 +1,5 @@
 //! The budget of a transaction: how many operations it has, how many keys it reads, and how large
-//! its answer is, over all nested levels.
+//! its reply is, over all nested levels.
 //!
 //! A request of a few hundred kilobytes can nest thousands of ranges over all keys. So the cost is
 //! estimated before anything runs: first by the member that receives the transaction, before it
@@ -29,7 +29,7 @@ const SMALL: usize = 8;
 /// Comparing this many bytes of a value costs as much as finding the next key.
 const VALUE_BYTES: u64 = 1_024;
 
-/// Below this level of nesting, an answer counts several times.
+/// Below this level of nesting, a reply counts several times.
 const CHEAP_LEVELS: u64 = 8;
 
 impl Machine {
@@ -81,7 +81,7 @@ struct Budget<'a> {
 impl<'a> Budget<'a> {
     fn spend(&mut self, cost: Cost) -> Result<(), Rejection> {
         self.spent.keys = self.spent.keys.saturating_add(cost.keys);
-        // An answer is copied into the answer of each outer transaction.
+        // A reply is copied into the reply of each outer transaction.
         let bytes = cost.bytes.saturating_mul(1 + self.depth / CHEAP_LEVELS);
         self.spent.bytes = self.spent.bytes.saturating_add(bytes);
         let keys_max = self.machine.limit(Limit::TxnKeys);
@@ -94,7 +94,7 @@ impl<'a> Budget<'a> {
         let bytes_max = self.machine.limit(Limit::TxnAnswerBytes);
         if self.spent.bytes > bytes_max {
             let why = format!(
-                "the answer could have more than {bytes_max} bytes (--max-txn-answer-bytes): split the transaction"
+                "the response could have more than {bytes_max} bytes (--max-txn-answer-bytes): split the transaction"
             );
             return Err(too_large(why, bytes_max, "--max-txn-answer-bytes"));
         }
@@ -117,7 +117,7 @@ impl<'a> Budget<'a> {
             CompareTarget::Value(value) => 1 + value.len() as u64 / VALUE_BYTES,
             _ => 1,
         };
-        // An explanation reads the keys again, and puts one of them into the answer.
+        // An explanation reads the keys again, and puts one of them into the reply.
         let keys = count.max(1).saturating_mul(each) * (1 + u64::from(explains));
         self.spend(Cost { keys, bytes: largest })
     }

@@ -6,7 +6,7 @@
 //!    namespace and the request id.
 //! 2. Before the log, [`Rule::normalize`] brings the request into its one form, and [`Rule::check`]
 //!    refuses what is wrong in any state.
-//! 3. Each member applies the call: it checks again, then runs [`Rule::run`]. The answer is
+//! 3. Each member applies the call: it checks again, then runs [`Rule::run`]. The reply is
 //!    remembered under the request id, and the server adds its header.
 //!
 //! # A new field in a later release
@@ -56,18 +56,18 @@ pub(crate) trait Rule: Method {
         if Self::SETTLES { 0 } else { 512 + 2 * self.encoded_len() as u64 }
     }
 
-    /// Whether, in the current state, it would only return a stored answer. That takes no room, so
+    /// Whether, in the current state, it would only return a stored reply. That takes no room, so
     /// it must work even when memory is full.
     fn adds_nothing(&self, _: &Machine, _: NamespaceId) -> bool {
         self.growth() == 0
     }
 
-    /// Whether the answer may come later than the commit itself.
+    /// Whether the reply may come later than the commit itself.
     fn may_wait(&self) -> bool {
         false
     }
 
-    /// Adapts a call without a request id, which cannot be retried for its answer. The wait must
+    /// Adapts a call without a request id, which cannot be retried for its reply. The wait must
     /// then end with the deadline of the call, and needs a name by which it can be cancelled.
     /// `left_ms` is the time until the deadline.
     fn without_request_id(&mut self, _left_ms: Option<u64>, _drawn: u64) {}
@@ -77,7 +77,7 @@ pub(crate) trait Rule: Method {
         None
     }
 
-    /// The answer to a waiter that has timed out. `None`: TIMEOUT_WAITING.
+    /// The reply to a waiter that has timed out. `None`: TIMEOUT_WAITING.
     fn timeout_answer(&self, _: &Machine, _: &Waiter) -> Option<Result<Self::Reply, Rejection>> {
         None
     }
@@ -226,7 +226,7 @@ impl Txn {
         behaviour_needed(&self.then).max(behaviour_needed(&self.otherwise))
     }
 
-    /// Whether the answer may come later than the commit itself.
+    /// Whether the reply may come later than the commit itself.
     pub fn may_wait(&self) -> bool {
         // An operation that may wait is always the only one.
         match &self.then[..] {
@@ -302,7 +302,7 @@ mod tests {
         let cancel = v1::LockCancelRequest { name: "l".into(), session: 7, acquire, ..Default::default() };
         let txn = Txn { request, ..Txn::of(call.into()) };
         assert_eq!(txn.leave().map(|leave| leave.then), Some(vec![cancel.into()]));
-        // With its own request id, the caller may retry to get the answer.
+        // With its own request id, the caller may retry to get the reply.
         let own = Txn { request: uuid("00112233445566778899aabbccddeeff").ok(), ..txn };
         assert_eq!(own.leave(), None);
     }

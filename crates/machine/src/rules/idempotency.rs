@@ -91,7 +91,7 @@ const STATES: [&str; 7] = ["running", "abandoned", "needs-reconcile", "skipped",
 const WAIT_MS: u64 = 24 * 60 * 60 * 1_000;
 /// The shortest and the longest time after which a caller should ask again.
 const RETRY_MS: (u64, u64) = (100, 5_000);
-/// The largest size of the checkpoints in a grant. With them, the answer is still small enough to
+/// The largest size of the checkpoints in a grant. With them, the reply is still small enough to
 /// be remembered for a retry.
 const GRANTED_CHECKPOINTS_BYTES: usize = 8 << 10;
 /// This part of a result is accepted even if memory is full. Without the result, the work would run
@@ -470,7 +470,7 @@ impl Rule for v1::IdempotencyFailRequest {
             && (record.attempt.0, record.phase()) == (self.attempt, Some(AttemptPhase::Released))
             && is_retryable
         {
-            // A repeated call gets the same answer.
+            // A repeated call gets the same reply.
             return Ok(v1::IdempotencyFailReply::default());
         }
         let (record, mut open) = commit.attempt_of(&key, &self.key, self.attempt)?;
@@ -771,7 +771,7 @@ impl IdempotencyRecord {
         !matches!(self.state_at(now), None | Some("abandoned" | "released"))
     }
 
-    /// The answer for work that counts as done because its attempt died.
+    /// The reply for work that counts as done because its attempt died.
     fn skipped(&self, now: LogTime) -> Begun {
         let since = if let RecordState::Open(open) = &self.state { open.began } else { self.first };
         Begun::Replay(v1::IdempotencyReplay {
@@ -1131,7 +1131,7 @@ impl Commit<'_> {
         result: &v1::IdempotencyResult,
     ) -> Result<u64, Rejection> {
         let (bare, result) = (encoded_without_body(result), Arc::from(result.encode_to_vec()));
-        // A repeated call gets the same answer, even if the body has been dropped since.
+        // A repeated call gets the same reply, even if the body has been dropped since.
         if let Some(record) = self.object::<IdempotencyRecord>(key)
             && let RecordState::Done(done) = &record.state
             && (record.attempt.0, done.failed) == (attempt, failed)
@@ -1160,7 +1160,7 @@ impl Commit<'_> {
         let waiters = self.waiting_begins(key);
         let record = self.extend_for_waiters(key, &waiters);
         if let Some((_, begin)) = waiters.first() {
-            // They share one answer: there may be thousands of them, and the result may be large.
+            // They share one reply: there may be thousands of them, and the result may be large.
             let replay = replay(&begin.key, &record, &done, now);
             let answer = replay.map(|it| OpReply::from(Answer::IdempotencyBegin(begin_reply(begin, it))));
             waiters.iter().for_each(|(number, _)| self.end_wait(*number, answer.clone()));

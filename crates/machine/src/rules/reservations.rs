@@ -262,7 +262,7 @@ impl Rule for v1::ReserveRequest {
             deadline: self.waits().deadline(commit.m.stamp),
             wanted: Call::Reserve(self.clone()).into(),
         });
-        // The answer comes when the wait ends.
+        // The reply comes when the wait ends.
         Ok(v1::ReserveReply::default())
     }
 }

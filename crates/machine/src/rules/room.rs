@@ -8,7 +8,7 @@
 //! 1. records of finished jobs and of free locks
 //! 2. queues without jobs and with default settings
 //! 3. the bodies of answers that are remembered for retries
-//! 4. the answers of finished idempotency keys
+//! 4. the replies of finished idempotency keys
 //!
 //! That something was done stays known, so nothing runs again. Old versions of keys do not count
 //! towards a quota; compaction drops them.
@@ -28,7 +28,7 @@ use crate::types::*;
 
 /// How many things one commit drops. All other commits wait for it.
 const STEPS_MAX: usize = 4_096;
-/// What is kept of a request besides the body of its answer.
+/// What is kept of a request besides the body of its reply.
 const REQUEST_BYTES: u64 = REMEMBERED_BYTES as u64 + SERIES_BYTES + 64;
 
 /// Something that can be dropped.
@@ -36,7 +36,7 @@ enum Droppable {
     Object(ObjectKey),
     /// The next job creates it again.
     Queue(ObjectKey),
-    /// The body of the oldest remembered answer.
+    /// The body of the oldest remembered reply.
     Body,
 }
 

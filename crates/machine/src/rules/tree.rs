@@ -3,7 +3,7 @@
 //! A node has data, an ACL, and three counters. One commit changes a node and its parent. Nodes
 //! that depend on a session end with it, all in the same commit.
 //!
-//! A change that fails is an answer and not a refusal: the next write of the connection must know
+//! A change that fails is a reply and not a refusal: the next write of the connection must know
 //! that this one has had its turn. Everything that a write changed before it failed is undone.
 
 use std::collections::BTreeSet;

@@ -10,7 +10,7 @@
 //!   rebuilt when a snapshot is loaded.
 //!
 //! A read at any revision that is not compacted sees exactly the keys of that moment. Compaction
-//! takes effect for all readers at once, while `maintain` frees the memory in slices; no answer
+//! takes effect for all readers at once, while `maintain` frees the memory in slices; no reply
 //! depends on how far it has come. A snapshot shows the state at its pinned revision, although
 //! changes continue between its slices.
 //!
@@ -46,7 +46,7 @@ const SORTED_BYTES: u64 = 64;
 /// A larger buffer is freed after the record that needed it.
 const SCRATCH_KEPT_MAX: usize = 64 << 10;
 
-/// Bytes of an answer for each record, besides the record itself.
+/// Bytes of a reply for each record, besides the record itself.
 pub(crate) const RECORD_HEAD: u64 = 32;
 
 /// An upper bound of the cost of a transaction.
@@ -54,7 +54,7 @@ pub(crate) const RECORD_HEAD: u64 = 32;
 pub struct Cost {
     /// Keys that it reads.
     pub keys: u64,
-    /// Bytes of the answer.
+    /// Bytes of the reply.
     pub bytes: u64,
 }
 
@@ -372,7 +372,7 @@ impl Keys {
         live as u64 + deleted - created
     }
 
-    /// Whether nothing changed after `at`, so that the live keys are the answer.
+    /// Whether nothing changed after `at`, so that the live keys are the reply.
     fn is_newest(&self, at: Revision) -> bool {
         self.log.last().is_none_or(|r| r.mod_revision() <= at)
     }
@@ -560,7 +560,7 @@ impl Range {
         has_filters(self) || self.order == Order::Descending || self.sort_by != SortBy::Key
     }
 
-    /// Makes the answer from the records in key order. `count` is the number of keys in the span.
+    /// Makes the reply from the records in key order. `count` is the number of keys in the span.
     pub fn finish(&self, mut records: Vec<Record>, count: u64) -> RangeReply {
         filter(&mut records, self);
         sort(&mut records, self);
@@ -697,7 +697,7 @@ impl Keys {
     /// but returns at least one revision.
     ///
     /// As in etcd, a change comes with the version before it, unless compaction made that
-    /// unreadable. So the answer does not depend on maintenance.
+    /// unreadable. So the reply does not depend on maintenance.
     pub(crate) fn changes(
         &self,
         span: &Span,
@@ -1332,7 +1332,7 @@ mod tests {
         out
     }
 
-    /// The bytes load into a store that gives the same answers as the model did when the snapshot
+    /// The bytes load into a store that gives the same replies as the model did when the snapshot
     /// began, and writes the same bytes again.
     fn check_snapshot(bytes: &[u8], model: &Model) {
         let mut keys = Keys::load(decode(bytes).into_iter(), Revision(model.compacted)).unwrap();

@@ -1,8 +1,8 @@
-//! Remembered requests: a retry gets the first answer, and never runs again.
+//! Remembered requests: a retry gets the first reply, and never runs again.
 //!
-//! How long an answer is kept depends on the kind of the request id:
+//! How long a reply is kept depends on the kind of the request id:
 //!
-//! - one-shot (a UUID): ten minutes of log time after the answer
+//! - one-shot (a UUID): ten minutes of log time after the reply
 //! - numbered under a session: until the session ends
 //! - numbered in a series, without a session: until ten minutes after the series was last used
 //!
@@ -15,7 +15,7 @@
 //!
 //! Limits:
 //!
-//! - Of an answer above `BODY_BYTES_MAX` only the outcome is kept. An answer that only repeats the
+//! - Of a reply above `BODY_BYTES_MAX` only the outcome is kept. A reply that only repeats the
 //!   state, such as the replay of an idempotency record, is not kept at all: the retry reads the
 //!   state again.
 //! - Where memory or a quota is short, the oldest bodies go first: see `drop_body`.
@@ -41,14 +41,14 @@ use std::ops::RangeInclusive;
 const ANSWER: &str = "answer";
 const FORGOTTEN: &str = "forgotten";
 
-/// How long the answer to a one-shot request is kept, in log time. Clients stop retrying after half
+/// How long the reply to a one-shot request is kept, in log time. Clients stop retrying after half
 /// of it.
 pub(crate) const KEPT_MS: u64 = 10 * 60 * 1000;
-/// Of an encoded answer above this only the outcome is kept.
+/// Of an encoded reply above this only the outcome is kept.
 pub(crate) const BODY_BYTES_MAX: usize = 16 << 10;
-/// A smaller answer is never reduced to its outcome.
+/// A smaller reply is never reduced to its outcome.
 const BODY_BYTES_MIN: usize = 512;
-/// How many old answers an entry drops, beside two for each of its transactions, so that no single
+/// How many old replies an entry drops, beside two for each of its transactions, so that no single
 /// entry does all the work. The same number applies to series, each counted with its requests.
 const DROPPED_PER_ENTRY: usize = 256;
 
@@ -88,7 +88,7 @@ coded_struct! {
 
 coded_enum! {
     enum State as "a remembered request" {
-        /// It waits, for a lock for example; the answer comes later.
+        /// It waits, for a lock for example; the reply comes later.
         Waiting(WaiterNumber) = 0,
         Answered {
             at: LogTime,
@@ -122,7 +122,7 @@ impl RequestKey {
 pub(crate) enum Lookup {
     /// Unknown: it may run.
     New,
-    /// It has run, with this answer.
+    /// It has run, with this reply.
     Answered(Reply),
     /// It waits, as this waiter.
     Waiting(WaiterNumber),
@@ -148,7 +148,7 @@ pub(crate) struct Requests {
     /// Per session, the number below which requests are acknowledged.
     pub(crate) acked: SnapMap<SessionId, u64>,
     pub(crate) next_order: u64,
-    /// One-shot requests in the order of their answers. An entry whose request has gone, or was
+    /// One-shot requests in the order of their replies. An entry whose request has gone, or was
     /// answered again, is skipped.
     drop_order: Counted<VecDeque<(u64, OneShot)>>,
     pub(crate) series: SnapMap<SeriesId, Series>,
@@ -228,7 +228,7 @@ impl Requests {
         self.forget(old);
     }
 
-    /// Whether an answer in the namespace has a body that can be dropped.
+    /// Whether a reply in the namespace has a body that can be dropped.
     pub(crate) fn has_bodies(&self, namespace: NamespaceId) -> bool {
         self.first_body(namespace).is_some()
     }
@@ -238,8 +238,8 @@ impl Requests {
         first.filter(|(of, ..)| *of == namespace)
     }
 
-    /// Reduces the oldest answer of the namespace that has a body to its outcome, so that a retry
-    /// still does not run. Returns the bytes that this frees, or `None` if no answer has a body.
+    /// Reduces the oldest reply of the namespace that has a body to its outcome, so that a retry
+    /// still does not run. Returns the bytes that this frees, or `None` if no reply has a body.
     pub(crate) fn drop_body(&mut self, namespace: NamespaceId) -> Option<u64> {
         let place = self.first_body(namespace).cloned()?;
         let known = match &place.2 {
@@ -247,7 +247,7 @@ impl Requests {
             RequestKey::Numbered(id) => self.numbered.get_mut(id),
             RequestKey::InSeries(at) => self.in_series.get_mut(at),
         };
-        let known = known.expect("every body is that of a remembered answer");
+        let known = known.expect("every body is that of a remembered response");
         let before = known.bytes();
         if let State::Answered { reply, .. } = &mut known.state {
             *reply = outcome(&decoded(reply));
@@ -293,7 +293,7 @@ impl Requests {
         Some(dropped)
     }
 
-    /// Drops the oldest answer if it has expired.
+    /// Drops the oldest reply if it has expired.
     fn drop_oldest(&mut self, now: LogTime) -> bool {
         let Some(id) = self.oldest().filter(|(_, at)| at.plus(KEPT_MS) <= now).map(|(id, _)| id.clone()) else {
             return false;
@@ -303,8 +303,8 @@ impl Requests {
         true
     }
 
-    /// The oldest answer. Entries whose request has already gone are skipped without counting: a
-    /// table loaded from a snapshot has none, and must drop the same answers at the same entry.
+    /// The oldest reply. Entries whose request has already gone are skipped without counting: a
+    /// table loaded from a snapshot has none, and must drop the same replies at the same entry.
     fn oldest(&mut self) -> Option<(&OneShot, LogTime)> {
         while let Some((order, id)) = self.drop_order.front() {
             match self.one_shot.get(id).and_then(Remembered::answered) {
@@ -315,7 +315,7 @@ impl Requests {
         None
     }
 
-    /// Looks up a request before it runs, and forgets the answers that the client has acknowledged.
+    /// Looks up a request before it runs, and forgets the replies that the client has acknowledged.
     /// The session of a numbered request must be alive. `max_open` is the limit for each session
     /// and each series, `max_kept` that for one-shot requests and series in all.
     pub(crate) fn look_up(
@@ -368,7 +368,7 @@ impl Requests {
         };
         match self.get(&key) {
             Some(r) => r.lookup(digest),
-            // Its answer was received, so this copy was late on the network. It must not run a
+            // Its reply was received, so this copy was late on the network. It must not run a
             // second time.
             None if is_acked => Lookup::Refused(acknowledged(request)),
             None if open >= max_open => {
@@ -454,7 +454,7 @@ impl Requests {
         self.forget(old);
     }
 
-    /// The remembered answer of a request, without running or forgetting anything. `None` if the
+    /// The remembered reply of a request, without running or forgetting anything. `None` if the
     /// request is unknown.
     pub(crate) fn find(&self, principal: &str, request: &RequestId, digest: [u8; 16], now: LogTime) -> Option<Lookup> {
         let is_one_shot = matches!(request, RequestId::Uuid(_));
@@ -483,7 +483,7 @@ impl Requests {
         }
     }
 
-    /// Remembers the answer to a request.
+    /// Remembers the reply to a request.
     pub(crate) fn answer(
         &mut self,
         principal: &str,
@@ -513,7 +513,7 @@ impl Requests {
         self.replace(principal, request, Some(Remembered { namespace, digest, state: State::Waiting(waiter) }));
     }
 
-    /// Remembers the answer that a waiter got, unless the client has acknowledged it or the session
+    /// Remembers the reply that a waiter got, unless the client has acknowledged it or the session
     /// is gone. If the client only has to log in again, the request is forgotten, so that it can
     /// wait again under the same id.
     pub(crate) fn answer_waiter(
@@ -542,23 +542,23 @@ fn acknowledged(request: &RequestId) -> Rejection {
         RequestId::Series { series, seq, .. } => (seq, format!("series {series:x}")),
         RequestId::Uuid(_) => unreachable!("a one-shot request is not acknowledged"),
     };
-    let why = format!("request {seq} of {of} was already acknowledged, so its answer is forgotten");
+    let why = format!("request {seq} of {of} was already acknowledged, so its response is forgotten");
     forgotten(RefusalCode::Invalid, why).into()
 }
 
-/// Refuses a request that may have been done, but whose answer is lost.
+/// Refuses a request that may have been done, but whose reply is lost.
 fn forgotten(code: RefusalCode, why: String) -> Refusal {
     Refusal::new(code, why).fact(ANSWER, FORGOTTEN)
 }
 
 /// Refuses a request under a session that has ended.
 pub fn forgotten_with(session: SessionId) -> Rejection {
-    let why = format!("session {session} has ended, so the answers to its requests are forgotten");
+    let why = format!("session {session} has ended, so the responses to its requests are forgotten");
     forgotten(RefusalCode::SessionExpired, why).fact("session", session).into()
 }
 
 impl Rejection {
-    /// Whether the request may have been done before its answer was forgotten. After any other
+    /// Whether the request may have been done before its reply was forgotten. After any other
     /// refusal it was not done.
     pub fn leaves_open(&self) -> bool {
         let Self::Refused(refusal) = self.cause() else { return false };
@@ -566,9 +566,9 @@ impl Rejection {
     }
 }
 
-/// The answer to the oldest caller when too many callers wait under one request id.
+/// The reply to the oldest caller when too many callers wait under one request id.
 pub fn crowded() -> Rejection {
-    let why = "too many retries of this request are waiting; retry to get the answer";
+    let why = "too many retries of this request are waiting; retry to get the response";
     forgotten(RefusalCode::InFlight, why.to_owned()).into()
 }
 
@@ -624,11 +624,11 @@ impl Remembered {
     }
 }
 
-/// The bytes of an answer that are kept: all, or only the outcome. `None` if the answer is too
+/// The bytes of a reply that are kept: all, or only the outcome. `None` if the reply is too
 /// large and only repeats the state: a retry can run again and returns the same.
 fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     let mut bytes = Vec::new();
-    // If the records alone are too large, the answer need not be encoded.
+    // If the records alone are too large, the reply need not be encoded.
     let is_large = reply.result.as_ref().is_ok_and(|whole| record_bytes(&whole.results) > BODY_BYTES_MAX);
     if !is_large {
         reply.encode(&mut bytes);
@@ -645,7 +645,7 @@ fn retained(reply: &Reply) -> Option<Box<[u8]>> {
     Some(bytes.into())
 }
 
-/// An answer without its body. A refusal only loses the value of a conflicting key.
+/// A reply without its body. A refusal only loses the value of a conflicting key.
 fn outcome(reply: &Reply) -> Box<[u8]> {
     let result = match &reply.result {
         Ok(whole) => Ok(TxnReply { succeeded: whole.succeeded, results: vec![OpReply::ResultNotRetained] }),
@@ -665,7 +665,7 @@ fn has_body(reply: &[u8]) -> bool {
     is_done(reply) || Reply::decode(reply).is_ok_and(has_value)
 }
 
-/// Whether a remembered answer is a success: the flag behind format, revision and `replayed`.
+/// Whether a remembered reply is a success: the flag behind format, revision and `replayed`.
 fn is_done(reply: &[u8]) -> bool {
     const WHAT: &str = "a reply";
     let mut r = Reader::new(reply);
@@ -673,7 +673,7 @@ fn is_done(reply: &[u8]) -> bool {
     head.is_ok() && r.flag(WHAT).unwrap_or(false)
 }
 
-/// The bytes of all records in an answer.
+/// The bytes of all records in a reply.
 fn record_bytes(results: &[OpReply]) -> usize {
     let all = |records: &[Record]| records.iter().map(|record| record.as_bytes().len()).sum::<usize>();
     let of_one = |result: &OpReply| match result {

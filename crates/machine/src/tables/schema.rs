@@ -221,7 +221,7 @@ pub(crate) trait Tracked {
 pub(crate) enum DropRank {
     /// A record of something that is over.
     Record,
-    /// An answer that a client may still retry for.
+    /// A reply that a client may still retry for.
     Answer,
 }
 

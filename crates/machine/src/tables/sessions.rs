@@ -81,7 +81,7 @@ pub enum ThingKind {
 pub(crate) struct Session {
     pub(crate) facts: Arc<SessionFacts>,
     pub(crate) remaining_ms: Option<u64>,
-    /// The newest releases, oldest first, so that a repeated one gets the first answer.
+    /// The newest releases, oldest first, so that a repeated one gets the first reply.
     pub(crate) released: Vec<(ObjectKey, Revision)>,
     /// For clients of the tree: the newest connection, and the number of its next write.
     pub(crate) connection: (Revision, u64),

@@ -41,7 +41,7 @@ coded_struct! {
         pub(crate) since: LogTime,
         /// `None`: it waits for ever.
         pub(crate) deadline: Option<LogTime>,
-        /// Every caller that sent this request, the newest last. All of them get the answer.
+        /// Every caller that sent this request, the newest last. All of them get the reply.
         pub(crate) callers: Vec<Ticket>,
         pub(crate) principal: Box<str>,
         pub(crate) proof: Option<Proof>,
@@ -127,7 +127,7 @@ coded_struct! {
     /// A receive that waits for a job.
     pub(crate) struct WaitingReceive as "a waiting receive" {
         pub(crate) receive: v1::ReceiveRequest,
-        /// The answer so far. An ack that also receives has already settled its receipts.
+        /// The reply so far. An ack that also receives has already settled its receipts.
         pub(crate) answer: Answer,
     }
 }
@@ -333,7 +333,7 @@ impl Waits {
     }
 
     /// Adds a caller to a waiting request. If there are too many, removes and returns the oldest,
-    /// who must get an answer.
+    /// who must get a reply.
     pub(crate) fn join(&mut self, number: WaiterNumber, caller: Ticket) -> Option<Ticket> {
         let callers = &mut self.table.get_mut(&number)?.callers;
         callers.push(caller);

@@ -182,7 +182,7 @@ fn each_operation_needs_its_right() {
     assert!(is_denied(log.apply("bob", Txn { requires, ..Txn::of(Op::Put(put("app/a"))) })));
 }
 
-/// A repeated request gets its stored answer even when memory is full.
+/// A repeated request gets its stored reply even when memory is full.
 #[test]
 fn a_stored_answer_needs_no_room() {
     let mut log = Log { machine: Machine::new(), index: 0 };
@@ -342,7 +342,7 @@ fn a_wait_that_ends_with_its_right_lets_others_pass() {
 }
 
 /// A denial is not remembered: once the right is granted, the same request runs. A request that has
-/// run gets its answer again, even if its caller has lost the right since.
+/// run gets its reply again, even if its caller has lost the right since.
 #[test]
 fn a_denied_request_may_come_again() {
     let mut log = Log::with_users();
@@ -359,7 +359,7 @@ fn a_denied_request_may_come_again() {
     assert!(is_denied(log.call("bob", Op::Put(put("app/a")))));
 }
 
-/// A request id takes memory, and acknowledges earlier answers.
+/// A request id takes memory, and acknowledges earlier replies.
 #[test]
 fn requests_are_numbered_under_the_own_session_only() {
     let mut log = Log::with_users();
@@ -543,7 +543,7 @@ fn sessions_of_another_namespace_are_not_reached() {
     let [a, b] = ["a", "b"].map(|name| log.machine.namespace(name).unwrap());
     log.apply("ann", Txn { namespace: a, ..Txn::of(session()) }).unwrap();
     let end = Op::SessionEnd { session: SessionId(7), token: None };
-    // The answer does not reveal that the session exists.
+    // The reply does not reveal that the session exists.
     for who in ["bob", "root"] {
         let ended = log.apply(who, Txn { namespace: b, ..Txn::of(end.clone()) });
         assert_eq!(ended.unwrap_err(), Rejection::SessionNotFound { session: SessionId(7) });
@@ -714,13 +714,13 @@ fn everything_left_behind_counts_for_its_namespace() {
         ("a job of a group", v1::EnqueueRequest { queue: "q".into(), jobs: vec![job], ..Default::default() }.into()),
         ("a delivery", receive("q").into()),
         ("a wait for a job", receive("q").into()),
-        ("a remembered answer", Op::Range(Range::of(Span::one(key)))),
+        ("a remembered response", Op::Range(Range::of(Span::one(key)))),
         ("a request of a series", enqueue("z", 1)),
     ];
     let mut before = log.machine.usage(namespace).bytes;
     for (number, (what, op)) in (1..).zip(steps) {
         let request = match what {
-            "a remembered answer" => Some(RequestId::Uuid([number; 16])),
+            "a remembered response" => Some(RequestId::Uuid([number; 16])),
             "a request of a series" => Some(RequestId::Series { series: 3, seq: 1, acked_below: 0 }),
             _ => None,
         };
@@ -757,7 +757,7 @@ fn the_value_in_a_conflict_is_protected_and_not_remembered() {
     assert!(log.machine.usage(namespace).bytes < before + 1_000);
 }
 
-/// Remembered answers stay within the quota of their namespace, and nothing runs twice because of
+/// Remembered replies stay within the quota of their namespace, and nothing runs twice because of
 /// that.
 #[test]
 fn answers_of_a_team_stay_within_its_quota() {

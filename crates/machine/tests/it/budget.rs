@@ -97,7 +97,7 @@ fn nested_ranges_are_refused() {
     let before = (log.machine.revision(), log.machine.counts());
     assert_eq!(flag(log.apply(&bomb).result), "--max-txn-ops");
     assert_eq!((log.machine.revision(), log.machine.counts()), before);
-    // Fewer operations can still read too many keys, and large values can make the answer too
+    // Fewer operations can still read too many keys, and large values can make the reply too
     // large.
     let bomb = txn(vec![nested(vec![Op::Range(Range::of(all())); 60]); 60]);
     assert_eq!(flag(log.machine.cost(&bomb)), "--max-txn-keys");
@@ -124,7 +124,7 @@ fn ranges_over_own_puts_count() {
     log.apply(&txn(ops)).result.unwrap();
 }
 
-/// If no caller waits for the answer, nothing is read. The state is the same.
+/// If no caller waits for the reply, nothing is read. The state is the same.
 #[test]
 fn no_answer_is_made_for_nobody() {
     let (mut answered, mut silent) = (Log::filled(100, 10), Log::filled(100, 10));
@@ -194,7 +194,7 @@ fn some_compares() -> impl Strategy<Value = Vec<Compare>> {
     prop::collection::vec(one, 0..3)
 }
 
-/// The records of an answer, and their size. Values do not count if the caller asked for keys only.
+/// The records of a reply, and their size. Values do not count if the caller asked for keys only.
 fn size(results: &[OpReply]) -> (u64, u64) {
     let of = |records: &[Record], keys_only: bool| {
         let len = |r: &Record| if keys_only { r.key().len() } else { r.as_bytes().len() } as u64;
@@ -212,7 +212,7 @@ fn size(results: &[OpReply]) -> (u64, u64) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 60, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// No answer is larger than its estimate, and members that have done different maintenance
+    /// No reply is larger than its estimate, and members that have done different maintenance
     /// estimate the same.
     #[test]
     fn an_answer_is_never_more_than_was_counted(txns in prop::collection::vec(prop::collection::vec(some_op(), 9..20), 1..6)) {

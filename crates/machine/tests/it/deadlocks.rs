@@ -43,7 +43,7 @@ impl World {
         (self.random >> 33) % n
     }
 
-    /// The answer, unless it comes later.
+    /// The reply, unless it comes later.
     fn run(&mut self, op: impl Into<Op>) -> Option<Result<TxnReply, Rejection>> {
         self.index += 1;
         let origin = Origin { member: MemberId(1), boot: 1, first: self.index };

@@ -133,7 +133,7 @@ fn a_full_member_takes_large_writes_again_after_everything_is_deleted() {
     assert!(rounds < 10, "{rounds} rounds");
 }
 
-/// The answer to a request with an id is kept for retries. Reads without an id take no memory.
+/// The reply to a request with an id is kept for retries. Reads without an id take no memory.
 #[test]
 fn remembered_answers_count() {
     let mut log = Log::new();
@@ -377,9 +377,9 @@ fn leases_are_in_no_page_of_the_native_space() {
     }
 }
 
-/// The answer to the only call of a transaction.
+/// The reply to the only call of a transaction.
 fn answer(result: &Result<TxnReply, Rejection>) -> Answer {
-    let OpReply::Call(answer) = result.clone().unwrap().results.remove(0) else { panic!("no answer to a call") };
+    let OpReply::Call(answer) = result.clone().unwrap().results.remove(0) else { panic!("no response to a call") };
     Answer::clone(&answer)
 }
 

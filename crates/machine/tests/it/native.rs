@@ -71,7 +71,7 @@ pub(crate) fn op(said: &Said<'_>) -> Option<Op> {
         .or_else(|| txns::op(said))
 }
 
-/// The answer to a call, without fields that are not set.
+/// The reply to a call, without fields that are not set.
 pub(crate) fn answered(answer: &Answer) -> String {
     let said = queues::said(answer).or_else(|| locks::said(answer));
     said.unwrap_or_else(|| format!("{answer:?}").replace("header: None, ", ""))

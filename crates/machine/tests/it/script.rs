@@ -13,7 +13,7 @@
 //!
 //! Options follow an operation: `id=u1` (one-shot), `id=7/1` (session/number; `id=7/1<3` also
 //! acknowledges the numbers below 3), and `guard=NAME:TOKEN`. Output that begins with `[N]` is the
-//! answer to an earlier operation: the Nth of the script.
+//! reply to an earlier operation: the Nth of the script.
 
 use crate::native;
 use std::collections::BTreeMap;

@@ -345,7 +345,7 @@ fn keys_and_sessions(w: &mut World) {
         let range = |span: &Span| Range { revision, limit: 100, ..Range::of(span.clone()) };
         w.query(FEW, "get", |m| m.range(&range(&one)).unwrap());
         w.query(FEW, "an empty range", |m| m.range(&range(&none)).unwrap());
-        // As in etcd, the answer has the number of all keys. That takes a step per 128 keys.
+        // As in etcd, the reply has the number of all keys. That takes a step per 128 keys.
         w.query(PIECE, "a page of keys", |m| m.range(&range(&all)).unwrap());
     }
     w.change(FEW, "get in a transaction", Op::Range(Range::of(one.clone())));

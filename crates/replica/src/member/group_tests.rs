@@ -233,7 +233,7 @@ impl Group {
             }
             self.step();
         }
-        panic!("no answer")
+        panic!("no response")
     }
 
     fn run(&mut self, at: u64, txn: Txn) -> Answer {

@@ -8,7 +8,7 @@
 //! 1. `hear` processes the messages, and answers what needs no new entry. So reads and renewals do
 //!    not wait for the sync of changes that arrived with them.
 //! 2. `work` puts all waiting transactions into entries, writes and syncs them once, applies what
-//!    is committed, and returns the answers.
+//!    is committed, and returns the replies.
 //!
 //! A lone member completes a write in one poll.
 //!
@@ -23,7 +23,7 @@
 //! # Guarantees
 //!
 //! - A transaction is answered `Done` when its entry is committed, synced here and applied.
-//!   `Effects` has the changes of an entry together with its answers, or earlier.
+//!   `Effects` has the changes of an entry together with its replies, or earlier.
 //! - A read is `ReadReady` when everything is applied that was answered before the read arrived. A
 //!   round of heartbeats that began after its arrival has confirmed the leader.
 //! - A failed write or sync of the log stops the member.
@@ -100,7 +100,7 @@ mod status;
 
 /// The numbers of reads and renewals start here, so that those of transactions have no gaps.
 const READ_NUMBERS: u64 = 1 << 63;
-/// A renewal with this in place of the token only asks how long the session still has. The answer
+/// A renewal with this in place of the token only asks how long the session still has. The reply
 /// has the remaining time in place of the time to live. A leader of an older release answers that
 /// the session does not exist.
 pub const ONLY_ASKS: SessionToken = SessionToken::MAX;
@@ -228,7 +228,7 @@ impl<D: Disk> Member<D> {
 
     // Requests of callers.
 
-    /// Accepts a transaction for the next poll. The answer carries the returned ticket; for a wait
+    /// Accepts a transaction for the next poll. The reply carries the returned ticket; for a wait
     /// it may come much later.
     pub fn submit(&mut self, txn: Txn) -> Result<Ticket, Refusal> {
         let size = weight(&txn);
@@ -243,7 +243,7 @@ impl<D: Disk> Member<D> {
         Ok(self.outbox.ticket(number))
     }
 
-    /// A retry of a completed request gets the first answer, even if memory or the disk is full
+    /// A retry of a completed request gets the first reply, even if memory or the disk is full
     /// now.
     fn answer_known(&mut self, txn: &Txn) -> Option<Ticket> {
         let reply = self.machine.remembered(&txn.principal, txn.request.as_ref()?, txn.digest())?;
@@ -302,7 +302,7 @@ impl<D: Disk> Member<D> {
         if can_decide { Ok(()) } else { Err(Refusal::NoQuorum) }
     }
 
-    /// Begins a linearizable read. Query `machine` when the answer `ReadReady` arrives.
+    /// Begins a linearizable read. Query `machine` when the reply `ReadReady` arrives.
     pub fn read(&mut self) -> Result<Ticket, Refusal> {
         self.check_available()?;
         let ticket = self.outbox.ticket(self.reads.next_number());
@@ -316,7 +316,7 @@ impl<D: Disk> Member<D> {
         !self.faulty && self.raft.is_alone() && self.is_leader()
     }
 
-    /// Keeps a session alive. `token` names its incarnation; 0 means any. The answer arrives when
+    /// Keeps a session alive. `token` names its incarnation; 0 means any. The reply arrives when
     /// the session is known to be alive after this call.
     pub fn renew(&mut self, session: SessionId, token: SessionToken) -> Ticket {
         let number = self.reads.next_number();
@@ -815,7 +815,7 @@ impl<D: Disk> Member<D> {
         is_vote
     }
 
-    /// Sends messages that claim something is on disk here. An answer to the leader of an older
+    /// Sends messages that claim something is on disk here. A reply to the leader of an older
     /// term is dropped: the next leader may have replaced those entries before they were written.
     fn acknowledge(&mut self, mut messages: Vec<Message>) -> Result<(), Fault> {
         let (synced, term) = (self.log.last(), self.raft.store().hard_state.term);
@@ -1044,7 +1044,7 @@ impl<D: Disk> Member<D> {
         }
     }
 
-    /// `None`: the answer follows with an event of the log.
+    /// `None`: the reply follows with an event of the log.
     fn renew_confirmed(&mut self, session: SessionId, token: SessionToken, ticket: Ticket) -> Option<RenewalReply> {
         let now = self.clock.elapsed;
         if token == ONLY_ASKS {

@@ -4,7 +4,7 @@
 //! Answers leave at the end of each half of a round.
 //!
 //! A ticket says where its caller waits. Only callers of this life of this member are answered
-//! here. An answer for any other caller is sent to the member where it waits.
+//! here. A reply for any other caller is sent to the member where it waits.
 
 use super::Mailer;
 use crate::effects::{Answer, Effects, Refusal, Renewal};

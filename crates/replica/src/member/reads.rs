@@ -11,7 +11,7 @@
 //!    then. A follower asks the leader for that index, and forwards the renewals to it.
 //! 3. When the index is applied here, reads are ready, and renewals reach the sessions.
 //!
-//! When the leader changes, everything without an answer is sent to the next one. Repeating does no
+//! When the leader changes, everything without a reply is sent to the next one. Repeating does no
 //! harm.
 //!
 //! # Limits

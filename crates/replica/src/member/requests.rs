@@ -6,16 +6,16 @@
 //! 2. A leader puts everything that waits into one entry, or into several if it is large. Any other
 //!    member forwards it to the leader, which does the same. The entry says where its callers wait:
 //!    at which member, in which life of it, and under which numbers.
-//! 3. Each member applies the entry, and finds the answers for its own callers in it.
+//! 3. Each member applies the entry, and finds the replies for its own callers in it.
 //!
 //! # What can go wrong
 //!
 //! - The leader does not accept it. Then it returns to the queue, for the next leader.
 //! - Another entry takes its position in the log. Then nothing was done, and the caller gets
 //!   `NoQuorum`.
-//! - The majority is lost. Then the caller gets an answer within an election timeout: `NoQuorum` if
+//! - The majority is lost. Then the caller gets a reply within an election timeout: `NoQuorum` if
 //!   nothing was done, `Unknown` if the transaction had left the queue.
-//! - A snapshot skips the entry. Then the answer is looked up in the state.
+//! - A snapshot skips the entry. Then the reply is looked up in the state.
 //!
 //! A transaction is sent to one leader at a time, and to another only after the first has refused
 //! it. A leader accepts each number of each life of a member once, and only rising numbers, so a
@@ -97,8 +97,8 @@ pub(super) struct Requests {
     pub(super) sent_bytes: usize,
     /// In the order of the log.
     pub(super) proposed: VecDeque<Proposed>,
-    /// Callers that have no answer yet, with what they asked for, in case a snapshot skips the
-    /// answer.
+    /// Callers that have no reply yet, with what they asked for, in case a snapshot skips the
+    /// reply.
     pub(super) waiting: BTreeMap<u64, Option<Box<Remembered>>>,
     /// The highest number that was accepted from each other member, and in which life of it.
     accepted_numbers: BTreeMap<MemberId, (u64, u64)>,
@@ -140,7 +140,7 @@ impl Requests {
         number
     }
 
-    /// The same for a caller of this member, who gets the answer. `may_skip`: a snapshot may
+    /// The same for a caller of this member, who gets the reply. `may_skip`: a snapshot may
     /// replace the entry.
     pub(super) fn push_caller(&mut self, txn: Txn, size: usize, now: u64, may_skip: bool) -> u64 {
         let remembered = may_skip.then(|| Remembered::of(&txn)).flatten();
@@ -308,7 +308,7 @@ impl Requests {
         }
     }
 
-    /// Whether a caller waits for this answer. From now on none does.
+    /// Whether a caller waits for this reply. From now on none does.
     pub(super) fn take_caller(&mut self, number: u64) -> bool {
         self.waiting.remove(&number).is_some()
     }
@@ -333,7 +333,7 @@ impl Requests {
     }
 
     /// For a new leader with a full disk. As a follower, it accepted requests without checking its
-    /// disk. Their callers try again, and then get the answer of a leader.
+    /// disk. Their callers try again, and then get the reply of a leader.
     pub(super) fn refuse_growth(&mut self, outbox: &mut Outbox) {
         for q in self.take_queued(|q| q.requester == Requester::Caller && !passes_full_disk(&q.txn)) {
             self.refuse(q.number, Refusal::NoQuorum, outbox);
@@ -419,7 +419,7 @@ fn take_batch(queue: &mut VecDeque<Queued>, own: (MemberId, u64), max_bytes: usi
     Some((origin, queue.drain(..count).collect()))
 }
 
-/// What a caller asked for, if the answer may be found in the state.
+/// What a caller asked for, if the reply may be found in the state.
 pub(super) struct Remembered {
     principal: Box<str>,
     request: Option<(RequestId, [u8; 16])>,

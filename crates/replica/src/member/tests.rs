@@ -138,7 +138,7 @@ impl Rig {
                 return reply;
             }
         }
-        panic!("no answer in one poll")
+        panic!("no response in one poll")
     }
 
     fn ok(&mut self, txn: Txn) -> Vec<OpReply> {
@@ -518,7 +518,7 @@ fn a_failed_sync_is_the_end_of_the_member() {
     rig.disk.fail_syncs(true);
     let fault = rig.member.poll(Millis(1), &mut rig.out, &mut no_messages).unwrap_err();
     assert!(matches!(fault, Fault::Disk { doing: "sync", .. }), "{fault}");
-    assert!(rig.out.answers.is_empty(), "there are no answers");
+    assert!(rig.out.answers.is_empty(), "there are no responses");
     rig.disk.fail_syncs(false);
     assert!(
         matches!(rig.member.poll(Millis(2), &mut rig.out, &mut no_messages), Err(Fault::Stopped)),
@@ -535,7 +535,7 @@ fn a_full_disk_refuses_growth_before_the_log_fails_and_recovers_by_itself() {
     rig.disk.set_capacity(3 << 18);
     rig.pass(REFRESH_MS);
     assert_eq!(rig.member.submit(put("l", b"v")), Err(Refusal::DiskFull));
-    assert!(rig.run(done).replayed, "a completed request gets its first answer");
+    assert!(rig.run(done).replayed, "a completed request gets its first response");
     // Work in progress can be completed.
     let release = v1::LockReleaseRequest { name: "l".into(), session: 1, token: 1, ..Default::default() };
     assert!(passes_full_disk(&Txn::of(v1::JobReleaseRequest::default().into())));
@@ -727,7 +727,7 @@ fn a_new_leader_gives_the_whole_time_or_what_a_checkpoint_left() {
     assert_eq!(
         rig.member.remaining_ms(SessionId(5), Millis(0)),
         Some(700_000),
-        "the clearing was on disk before the answer"
+        "the clearing was on disk before the response"
     );
 }
 

@@ -9,7 +9,7 @@
 //! user count as one. A limited number of checks can wait. If there are too many, the last in this
 //! order must be tried again later.
 //!
-//! No answer reveals whether a user exists.
+//! No response reveals whether a user exists.
 //!
 //! A login may be slow while wrong passwords for the same name come from the same network, each
 //! over a new connection.

@@ -57,7 +57,7 @@ pub(crate) struct Watch {
     pub(crate) who: Who,
     /// The first revision that the caller needs. Zero: the next one.
     pub(crate) from: Revision,
-    /// Whether to read history if it is needed. Otherwise the answer only says that the watch is
+    /// Whether to read history if it is needed. Otherwise the reply only says that the watch is
     /// behind.
     pub(crate) reads: bool,
     /// Whether it wants to know how far it has got when there are no changes.

@@ -1,7 +1,7 @@
 //! The driver: the loop that owns the member.
 //!
 //! A round takes all waiting events, puts the waiting writes into one log entry and syncs it once.
-//! Watchers receive the changes before the callers get their answers. The answers of a round are
+//! Watchers receive the changes before the callers get their replies. The replies of a round are
 //! sent together, so that the driver wakes one task and not one for each caller. Rounds run on the
 //! driver's own thread, or on the thread of a lone caller (`turns.rs`).
 //!
@@ -109,7 +109,7 @@ impl Event {
     }
 }
 
-/// Where the answer to a ticket goes.
+/// Where the reply to a ticket goes.
 enum Waiter {
     Write(Caller),
     Renew {
@@ -462,7 +462,7 @@ impl Loop {
     fn publish_and_answer(&mut self, effects: &mut Effects) {
         self.learn_identity();
         self.learn_access();
-        // Watchers get the changes before callers get their answers.
+        // Watchers get the changes before callers get their replies.
         self.publish(effects);
         for (ticket, answer) in effects.answers.drain(..) {
             self.answer(ticket, answer);
@@ -574,7 +574,7 @@ impl Loop {
         self.handle.identity.set_memory(machine.memory());
     }
 
-    /// Publishes users and namespaces before any answer of this round, and ends the watches of
+    /// Publishes users and namespaces before any reply of this round, and ends the watches of
     /// callers who have lost the permission.
     fn learn_access(&mut self) {
         let machine = self.member.machine();
@@ -830,7 +830,7 @@ impl Loop {
                 Ok(Written { reply, remaining_ms })
             }
             Decided::Refused(refusal) => Err(Failure::Refused(refusal)),
-            // No other answer belongs to a write.
+            // No other reply belongs to a write.
             _ => Err(Failure::Unknown),
         }
     }

@@ -1,4 +1,4 @@
-//! Requests to the driver, their answers, and the handle that sends them.
+//! Requests to the driver, their replies, and the handle that sends them.
 //!
 //! A protocol makes a [`Request`] and gets an [`Answer`] back. Everything else that it needs to
 //! know about the member, it reads with a query: a function that runs on the driver's thread.
@@ -33,7 +33,7 @@ use crate::lock;
 use crate::metrics::{DurationHistogram, ScheduleFacts};
 use crate::peers::PeerEvent;
 
-/// Why a request got no answer from the state machine.
+/// Why a request got no reply from the state machine.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) enum Failure {
     /// The queue to the driver is full; nothing was run.
@@ -70,7 +70,7 @@ pub(crate) enum Read {
     Get(Key),
     Range(Box<Range>),
     Txn(Txn),
-    /// Only for a line. It comes back as the answer.
+    /// Only for a line. It comes back as the reply.
     Custom(Box<dyn CustomRead>),
 }
 
@@ -103,7 +103,7 @@ pub(crate) enum Answer {
     Renewed(Vec<RenewReply>, Revision),
 }
 
-/// The answer to a write, and the remaining time of the session that it created.
+/// The reply to a write, and the remaining time of the session that it created.
 pub(crate) struct Written {
     pub(crate) reply: Reply,
     pub(crate) remaining_ms: u64,
@@ -132,7 +132,7 @@ impl Ranged {
     }
 }
 
-/// The answer to a read: what it found, and the newest revision it saw.
+/// The reply to a read: what it found, and the newest revision it saw.
 pub(crate) type ReadReply<T> = Result<(Result<T, Rejection>, Revision), Failure>;
 
 pub(crate) type RenewReply = Result<Renewed, Rejection>;
@@ -334,7 +334,7 @@ impl Handle {
         }
     }
 
-    /// Sends one request and waits for its answer.
+    /// Sends one request and waits for its reply.
     pub(crate) async fn ask(&self, request: Request) -> Outcome {
         // The driver answers every caller before it ends, unless it panicked. Then a change may
         // have happened.
@@ -359,7 +359,7 @@ impl Handle {
         }
     }
 
-    /// Sends a write for a caller that has already gone. It waits for room, and drops the answer.
+    /// Sends a write for a caller that has already gone. It waits for room, and drops the reply.
     pub(crate) fn write_detached(&self, txn: Txn) {
         let handle = self.clone();
         tokio::spawn(async move {
@@ -397,7 +397,7 @@ impl Handle {
         }
     }
 
-    /// The answers in the order of the sessions, and the newest revision when the request arrived.
+    /// The replies in the order of the sessions, and the newest revision when the request arrived.
     pub(crate) async fn renew(&self, renewals: Renewals) -> Result<(Vec<RenewReply>, Revision), Failure> {
         match self.ask(Request::Renew(renewals)).await? {
             Answer::Renewed(replies, revision) => Ok((replies, revision)),
@@ -405,7 +405,7 @@ impl Handle {
         }
     }
 
-    /// Sends requests of a stream. The answers come through its line.
+    /// Sends requests of a stream. The replies come through its line.
     pub(crate) async fn ask_all(&self, line: &Arc<Line>, requests: Vec<(Tag, Request)>) -> Result<(), Failure> {
         let requests: Vec<_> = requests.into_iter().map(|(tag, request)| (tag, request.signed(&self.who))).collect();
         self.facts.requests.fetch_add(requests.len() as u64, Ordering::Relaxed);

@@ -173,7 +173,7 @@ mod tests {
         assert!(heavy.is_ready());
         assert_eq!(heavy.next(12), Some((1, 15_000)));
         heavy.begun(72, 15_000, 12);
-        // Its answer never comes.
+        // Its reply never comes.
         assert_eq!(heavy.next(13 + OPEN_MS), Some((2, 15_000)));
     }
 }

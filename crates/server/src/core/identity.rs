@@ -12,7 +12,7 @@ use crate::clock::now;
 pub(crate) struct Contact(u64);
 
 impl Contact {
-    /// The maximum age of the data in a stale read. It is computed when the answer is made, because
+    /// The maximum age of the data in a stale read. It is computed when the reply is made, because
     /// the driver may have been delayed.
     pub(crate) fn age_ms(self) -> u64 {
         if self.0 == 0 { u64::MAX } else { now().0.saturating_sub(self.0) }

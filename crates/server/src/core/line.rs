@@ -1,6 +1,6 @@
 //! The way back to a caller: answers and changes, in the order in which they took effect.
 //!
-//! A single call waits for its one answer. A stream has many open requests and watches, and a
+//! A single call waits for its one reply. A stream has many open requests and watches, and a
 //! [`Line`]: one queue for all of them. It calls each by a [`Tag`] of its own choice, and keeps
 //! what it needs for the message to its client. So the core knows no protocol.
 //!
@@ -37,11 +37,11 @@ pub(crate) type Tag = u64;
 
 pub(crate) type Outcome = Result<Answer, Failure>;
 
-/// Who gets the answer to a request.
+/// Who gets the reply to a request.
 pub(crate) enum Caller {
     Call {
         answer: oneshot::Sender<Outcome>,
-        /// The memory that is reserved for the request until the answer.
+        /// The memory that is reserved for the request until the reply.
         _held: Option<Arc<Held>>,
     },
     Stream(Arc<Line>, Tag),
@@ -58,13 +58,13 @@ impl Caller {
 }
 
 pub(crate) enum Item {
-    /// The answer to a request.
+    /// The reply to a request.
     Answer(Outcome),
     /// A new change of something that is watched, and the other watches of this line that get it.
     Change(Change, Vec<Tag>),
     /// What has happened to watched nodes. Its tag means nothing.
     Nodes(Vec<Arc<NodeEvent>>),
-    /// The answer to a request for earlier changes.
+    /// The reply to a request for earlier changes.
     History(Result<History, Stopped>),
     /// The watch has fallen behind: it gets this revision and all later ones from history.
     Behind(Revision),

@@ -92,7 +92,7 @@ pub(crate) struct Subscription {
     /// The lowest revision that was not received.
     next: Revision,
     is_live: bool,
-    /// It has asked for history, and waits for the answer.
+    /// It has asked for history, and waits for the reply.
     has_asked: bool,
     /// The account had no room for the next changes.
     must_pause: bool,

@@ -1,8 +1,8 @@
 //! Measures how long a heartbeat takes to another member and back. Only a leader sends heartbeats.
 //!
 //! Answers have no number, but they arrive in the order of the heartbeats. So only the first
-//! heartbeat after a time without open ones is measured: the next answer belongs to it. If a
-//! heartbeat is lost, the time until the next answer is counted once by mistake.
+//! heartbeat after a time without open ones is measured: the next reply belongs to it. If a
+//! heartbeat is lost, the time until the next reply is counted once by mistake.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -19,7 +19,7 @@ const BOUNDS: &[f64] = &[
     0.0001, 0.0002, 0.0004, 0.0008, 0.0016, 0.0032, 0.0064, 0.0128, 0.0256, 0.0512, 0.1024, 0.2048, 0.4096, 0.8192,
     1.6384, 3.2768,
 ];
-/// A heartbeat without an answer after this time counts as lost.
+/// A heartbeat without a reply after this time counts as lost.
 const LOST_AFTER: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ pub(crate) struct Trips(Mutex<BTreeMap<MemberId, Trip>>);
 
 #[derive(Debug)]
 struct Trip {
-    /// Heartbeats without an answer yet, and when the first of them was sent.
+    /// Heartbeats without a reply yet, and when the first of them was sent.
     open: u32,
     since: Instant,
     is_measured: bool,

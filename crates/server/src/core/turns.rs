@@ -1,13 +1,13 @@
 //! Decides which thread runs the core: its own thread, or that of a lone caller.
 //!
 //! While callers come one at a time, the thread that brings a request runs the core itself. Passing
-//! the request to another thread and the answer back would wake two sleeping processors, which
+//! the request to another thread and the reply back would wake two sleeping processors, which
 //! takes longer than the rest of a small request. But while a caller's thread runs the core, it
 //! serves no other caller. So it may do this for a limited number of turns only, and no longer
 //! after a turn that was slow or had several requests.
 //!
 //! Before a turn begins, a thread queues all requests that have arrived. So they share a sync, and
-//! their answers are sent one after the other, which wakes the clients less often. The requests of
+//! their replies are sent one after the other, which wakes the clients less often. The requests of
 //! one task, such as a batch, count as one.
 //!
 //! Only one thread runs the core at a time. An event in the queue is seen by a turn that begins
@@ -156,7 +156,7 @@ impl<C: Core> Events<C> {
         Ok(())
     }
 
-    /// For a request. A lone caller runs the turn at once, so the answer is there when this
+    /// For a request. A lone caller runs the turn at once, so the reply is there when this
     /// returns.
     pub(crate) fn request(&self, event: C::Event) -> Result<(), SendError<C::Event>> {
         self.queue(event)?;

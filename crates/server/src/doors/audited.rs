@@ -90,7 +90,7 @@ fn is_refusal(status: &Status, is_identified: bool) -> bool {
         || (says(refusals::USER_EMPTY) && !is_identified)
 }
 
-/// The requests of one pipeline that have no answer yet, by their ids. Several may have the same.
+/// The requests of one pipeline that have no response yet, by their ids. Several may have the same.
 #[derive(Debug)]
 pub(crate) struct Piped {
     stream: Arc<Entry>,

@@ -172,7 +172,7 @@ fn zookeeper(out: &mut Exposition, facts: &ZooKeeperFacts, figures: &Figures) {
     out.gauge("tenure_zookeeper_nodes", "Nodes in the tree.", &[], figures.nodes as f64);
     out.gauge("tenure_zookeeper_watches", "Watches of nodes at this member.", &[], figures.node_watches as f64);
     out.counter("tenure_zookeeper_requests_total", "Requests, including pings.", &[], facts.received.get() as f64);
-    let help = "Total time from requests to their answers.";
+    let help = "Total time from requests to their responses.";
     out.counter("tenure_zookeeper_request_seconds_total", help, &[], facts.latency.get() as f64 / 1e6);
 }
 
@@ -309,7 +309,7 @@ fn storage(out: &mut Exposition, figures: &Figures) {
     out.counter("tenure_lock_deadlocks_total", help, &[], locks.deadlocks as f64);
     let help = "Searches for deadlocks that gave up because there was too much to check.";
     out.counter("tenure_lock_deadlock_searches_given_up_total", help, &[], locks.searches_given_up as f64);
-    out.gauge("tenure_remembered_requests", "Requests whose answers are remembered.", &[], counts.requests as f64);
+    out.gauge("tenure_remembered_requests", "Requests whose responses are remembered.", &[], counts.requests as f64);
     let on_disk = (status.log_file_bytes + status.snapshot_bytes) as f64;
     out.gauge("tenure_disk_used_bytes", "Bytes of the log and the newest snapshot on disk.", &[], on_disk);
     out.gauge("tenure_log_segments", "Files of the log.", &[], status.log_segments as f64);

@@ -116,7 +116,7 @@ fn batch_operation() -> Value {
         "description": "Makes several independent calls at once. Streams and calls that may wait are refused.",
         "requestBody": { "required": true, "content": list("calls", &["path"], calls) },
         "responses": {
-            "200": { "description": "An answer for each call, in order.", "content": list("answers", &["status", "body"], answers) },
+            "200": { "description": "A response for each call, in order.", "content": list("answers", &["status", "body"], answers) },
             "default": failure(),
         },
     })
@@ -129,7 +129,7 @@ fn failure() -> Value {
     })
 }
 
-/// The answer: one message, or a stream with a line or a server-sent event for each message.
+/// The response: one message, or a stream with a line or a server-sent event for each message.
 fn answer(rule: &Rule, schemas: &mut Schemas<'_>) -> Value {
     let message = schemas.message(&rule.method.output(), Way::Answer);
     if !rule.method.is_server_streaming() {
@@ -143,7 +143,7 @@ fn answer(rule: &Rule, schemas: &mut Schemas<'_>) -> Value {
     let line = json!({ "type": "object", "required": ["result"], "properties": { "result": message } });
     json!({
         "description": "A stream: a JSON object per line, or server-sent events whose data is the message itself and whose id, where there is one, is its `resume`. \
-            An error after the first answer is the last line, under `error`, or an event named `error`.",
+            An error after the first response is the last line, under `error`, or an event named `error`.",
         "content": {
             "application/json": { "schema": line },
             "text/event-stream": { "schema": { "type": "string" } },
@@ -151,7 +151,7 @@ fn answer(rule: &Rule, schemas: &mut Schemas<'_>) -> Value {
     })
 }
 
-/// True if the answer has an `ETag`.
+/// True if the response has an `ETag`.
 fn is_tagged(rule: &Rule) -> bool {
     matches!(rule.method.output().name(), "GetReply" | "PutReply" | "ConfigGetReply" | "ConfigChangeReply")
 }
@@ -186,8 +186,10 @@ fn parameters(rule: &Rule, variables: &[&str], schemas: &mut Schemas<'_>) -> Vec
     }
     let kind = rule.method.input();
     if is_tagged(rule) && rule.verb == http::Method::GET {
-        parameters
-            .push(header("If-None-Match", "The tag that you already have. The answer is 304 if nothing has changed."));
+        parameters.push(header(
+            "If-None-Match",
+            "The tag that you already have. The response is 304 if nothing has changed.",
+        ));
     }
     let is_expect = |field: &FieldDescriptor| {
         field.name() == "expect_version"

@@ -22,8 +22,8 @@ use crate::doors::native::{record, text};
 use crate::limits::account::Spent;
 use crate::limits::places::Full;
 
-/// The maximum size of a native error in the headers of an answer, which have it twice and encoded.
-/// Some clients refuse headers above 8 KiB, and then see neither the code nor the facts.
+/// The maximum size of a native error in the headers of a response, which have it twice and
+/// encoded. Some clients refuse headers above 8 KiB, and then see neither the code nor the facts.
 const ERROR_BYTES_MAX: usize = 3 << 10;
 /// How much of the start and the end of a long message is kept. The middle is usually a long name,
 /// which is also among the facts.
@@ -207,7 +207,7 @@ pub(crate) fn change_status(status: Status) -> Status {
 /// An error after a successful change, from reading its result.
 pub(crate) fn after_change(mut error: v1::Error) -> v1::Error {
     error.outcome = v1::Outcome::Applied.into();
-    error.message.push_str(" (the change was made, only its answer failed)");
+    error.message.push_str(" (the change was made, only its response failed)");
     error
 }
 
@@ -461,7 +461,8 @@ fn holder_facts(e: &mut v1::Error, holder: &Holder, stamp: LogTime) {
     fact(e, "since_ms", stamp.0.saturating_sub(holder.since.0));
 }
 
-/// The native error for a failure. The outcome of a change is only unknown if its answer was lost.
+/// The native error for a failure. The outcome of a change is only unknown if its response was
+/// lost.
 pub(crate) fn native_failure(failure: &Failure, kind: Kind) -> v1::Error {
     match failure {
         Failure::Overloaded | Failure::Refused(Refusal::Overloaded) => {
@@ -472,7 +473,7 @@ pub(crate) fn native_failure(failure: &Failure, kind: Kind) -> v1::Error {
         }
         Failure::Unknown => {
             let mut e =
-                error("NO_QUORUM", "the answer was lost: the call may or may not have taken effect".to_owned(), kind);
+                error("NO_QUORUM", "the response was lost: the call may or may not have taken effect".to_owned(), kind);
             if kind == Kind::Change {
                 e.outcome = v1::Outcome::Unknown.into();
             }
@@ -521,7 +522,7 @@ pub(crate) fn too_large(len: usize, max: usize) -> v1::Error {
     e
 }
 
-/// The answer would be too large.
+/// The response would be too large.
 pub(crate) fn too_many(why: String, limit: usize) -> v1::Error {
     let mut e = error("TOO_LARGE", why, Kind::Read);
     fact(&mut e, "limit", limit);
@@ -560,16 +561,16 @@ pub(crate) fn conflict_not_retained() -> v1::Error {
     error("CONFLICT", why.to_owned(), Kind::Change)
 }
 
-/// The call was carried out earlier, but its answer was not kept.
+/// The call was carried out earlier, but its response was not kept.
 pub(crate) fn not_retained() -> v1::Error {
-    let why = "this call was carried out before, but its answer was not kept: it was too large, or memory was short";
+    let why = "this call was carried out before, but its response was not kept: it was too large, or memory was short";
     let mut e = error("TOO_LARGE", why.to_owned(), Kind::Change);
     e.outcome = v1::Outcome::Applied.into();
     fact(&mut e, "result_not_retained", true);
     e
 }
 
-/// The call was carried out, but too many large answers are being made to make this one too.
+/// The call was carried out, but too many large responses are being made to make this one too.
 pub(crate) fn answer_not_made() -> v1::Error {
     let mut e = error("RATE_LIMITED", crate::call::unanswered().message, Kind::Change);
     e.outcome = v1::Outcome::Applied.into();

@@ -7,7 +7,7 @@
 //! - `/v3` behaves like etcd 3.7: it ignores unknown fields, returns errors as `{"code","message"}`
 //!   and streams as one JSON object per line.
 //! - `/v1` is strict: it refuses unknown and duplicate fields, and a body or parameters that the
-//!   call does not use. Errors are problem+json with facts. `json` describes the answers.
+//!   call does not use. Errors are problem+json with facts. `json` describes the responses.
 //!
 //! The order of fields and the whitespace may change: compare parsed JSON.
 
@@ -522,7 +522,7 @@ fn idempotency_key(message: &mut DynamicMessage, headers: &HeaderMap) -> Result<
 }
 
 /// True if the caller uses the key of the work as the id of the call. A second caller with this id
-/// would get the first answer again, which assigns the work to it too.
+/// would get the first response again, which assigns the work to it too.
 fn is_name_of_work(message: &DynamicMessage, key: &str) -> bool {
     let kind = message.descriptor();
     let named = GIVE_WORK.iter().find(|(name, _)| *name == kind.full_name());
@@ -613,7 +613,7 @@ async fn within<T>(
 }
 
 fn to_json(shape: &Shape, answer: &[u8]) -> Result<Vec<u8>, Status> {
-    json::write(shape, answer).ok_or_else(|| Status::internal("the answer cannot be written as JSON"))
+    json::write(shape, answer).ok_or_else(|| Status::internal("the response cannot be written as JSON"))
 }
 
 fn error_response(face: Face, status: &Status) -> Response<Body> {

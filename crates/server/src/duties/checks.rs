@@ -7,9 +7,9 @@
 //! - Only changes of the health are proposed.
 //! - Each instance has a task of its own, which probes it once in each interval. At most
 //!   `PROBES_MAX` probes run at once, and others wait in order. Each ends with its timeout, and the
-//!   size of an answer is limited.
+//!   size of a response is limited.
 //! - Probes are spread over their intervals.
-//! - From an answer, only a number or a known word is passed on: a status, `refused`,
+//! - From a response, only a number or a known word is passed on: a status, `refused`,
 //!   `NOT_SERVING`. Callers that may register instances must not be able to read what an internal
 //!   service answers. Redirects are not followed.
 //!
@@ -40,7 +40,7 @@ pub(super) const CHECK_EVERY: Duration = Duration::from_millis(200);
 pub(super) const PROBES_MAX: usize = 256;
 /// Instances that one query reads.
 const PAGE: usize = 1_000;
-/// The most that is read of an HTTP answer to find its status.
+/// The most that is read of an HTTP response to find its status.
 const HEAD_BYTES_MAX: usize = 4 << 10;
 /// The most that is read of a gRPC answer: its headers or trailers, and its message.
 const HEADER_BYTES_MAX: u32 = 16 << 10;
@@ -238,7 +238,7 @@ impl Target {
                 _ => Ok(Health::Passing),
             }
         };
-        let late = |_| Err(format!("no answer within {} ms", check.timeout_ms()));
+        let late = |_| Err(format!("no response within {} ms", check.timeout_ms()));
         timeout(Duration::from_millis(check.timeout_ms()), probing).await.unwrap_or_else(late)
     }
 }
@@ -259,7 +259,7 @@ pub(super) fn word_of(error: &std::io::Error) -> &'static str {
     match error.kind() {
         ConnectionRefused => "refused",
         HostUnreachable | NetworkUnreachable => "unreachable",
-        TimedOut => "no answer",
+        TimedOut => "no response",
         _ => "closed",
     }
 }
@@ -279,10 +279,10 @@ pub(super) async fn http(mut stream: Box<dyn Stream>, request: &str) -> Found {
     let mut head = BytesMut::with_capacity(512);
     while !head.contains(&b'\n') {
         if head.len() >= HEAD_BYTES_MAX || stream.read_buf(&mut head).await.map_err(failed)? == 0 {
-            return Err("HTTP: the answer has no status line".to_owned());
+            return Err("HTTP: the response has no status line".to_owned());
         }
     }
-    status_health(&head).ok_or("HTTP: the answer has no status line")?
+    status_health(&head).ok_or("HTTP: the response has no status line")?
 }
 
 /// The health for a status line. `None` if it is not a status line.
@@ -302,7 +302,7 @@ fn status_health(head: &[u8]) -> Option<Found> {
 
 /// The text of an HTTP/2 error may contain data from the other side, so it is not used.
 fn failed(_: h2::Error) -> String {
-    "gRPC: no answer over HTTP/2".to_owned()
+    "gRPC: no response over HTTP/2".to_owned()
 }
 
 pub(super) async fn grpc(stream: Box<dyn Stream>, service: &str) -> Found {
@@ -322,7 +322,7 @@ pub(super) async fn grpc(stream: Box<dyn Stream>, service: &str) -> Found {
         body.send_data(message.freeze(), true).map_err(failed)?;
         answer(response.await.map_err(failed)?).await
     };
-    // The connection only works while it is polled. Its end is not an answer.
+    // The connection only works while it is polled. Its end is not a response.
     tokio::select! {
         biased;
         found = asking => found,
@@ -340,7 +340,7 @@ async fn answer(response: http::Response<h2::RecvStream>) -> Found {
         let data = data.map_err(failed)?;
         let _ = body.flow_control().release_capacity(data.len());
         if bytes.len() + data.len() > ANSWER_BYTES_MAX {
-            return Err("gRPC: the answer is too long".to_owned());
+            return Err("gRPC: the response is too long".to_owned());
         }
         bytes.put_slice(&data);
     }
@@ -352,7 +352,7 @@ async fn answer(response: http::Response<h2::RecvStream>) -> Found {
         Some("12") => Err("gRPC: grpc.health.v1 is not served".to_owned()),
         code => match code.map(str::parse::<u16>) {
             Some(Ok(code)) => Err(format!("gRPC: status {code}")),
-            _ => Err("gRPC: the answer has no status".to_owned()),
+            _ => Err("gRPC: the response has no status".to_owned()),
         },
     }
 }
@@ -360,7 +360,7 @@ async fn answer(response: http::Response<h2::RecvStream>) -> Found {
 fn serving(framed: &Bytes) -> Found {
     use pb::health_check_response::ServingStatus;
     let message = framed.get(FRAME_HEAD..).unwrap_or_default();
-    let answer = pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the answer is not a health response")?;
+    let answer = pb::HealthCheckResponse::decode(message).map_err(|_| "gRPC: the response is not a health response")?;
     match ServingStatus::try_from(answer.status) {
         Ok(ServingStatus::Serving) => Ok(Health::Passing),
         Ok(status) => Err(format!("gRPC: {}", status.as_str_name())),
@@ -438,7 +438,7 @@ mod tests {
             }
         };
         assert_eq!(asked(1_000).await, "gRPC: unknown service");
-        assert_eq!(asked(100_000).await, "gRPC: no answer over HTTP/2");
+        assert_eq!(asked(100_000).await, "gRPC: no response over HTTP/2");
     }
 
     #[test]

@@ -2,7 +2,7 @@
 //!
 //! The leader runs those of members, and each agent those of its own node. As for the registry
 //! (`checks.rs`), only changes of the status are reported, only a number or a known word is passed
-//! on from an answer, and redirects are not followed.
+//! on from a response, and redirects are not followed.
 
 use std::collections::HashMap;
 use std::net::IpAddr;
@@ -219,7 +219,7 @@ async fn repeat(
         let found = {
             // The semaphore is never closed.
             let _place = places.acquire().await;
-            let late = |_| Err(format!("no answer within {} ms", probe.timeout.as_millis()));
+            let late = |_| Err(format!("no response within {} ms", probe.timeout.as_millis()));
             timeout(probe.timeout, probe.run(&targets)).await.unwrap_or_else(late)
         };
         pause = probe.interval;

@@ -64,7 +64,7 @@ pub(crate) struct Held {
 /// No more memory can be reserved for this connection now.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "the server already holds {by_connection} bytes for this connection and has no room for more: read the answers, or request less at a time"
+    "the server already holds {by_connection} bytes for this connection and has no room for more: read the responses, or request less at a time"
 )]
 pub struct Spent {
     pub(crate) by_connection: usize,

@@ -1,8 +1,8 @@
-//! Makes large answers on a separate thread.
+//! Makes large responses on a separate thread.
 //!
-//! Writing an answer of some megabytes takes tens of milliseconds, and a hundred of them at once
+//! Writing a response of some megabytes takes tens of milliseconds, and a hundred of them at once
 //! would occupy all threads of the server. So they are made one at a time, on a thread of their
-//! own, and small answers do not have to wait for them. Only a limited number may wait for their
+//! own, and small responses do not have to wait for them. Only a limited number may wait for their
 //! turn, because each keeps its data in memory.
 
 use std::sync::OnceLock;
@@ -11,7 +11,7 @@ use std::sync::mpsc::{Sender, channel};
 
 use tokio::sync::Semaphore;
 
-/// Smaller answers are made directly.
+/// Smaller responses are made directly.
 pub(crate) const LARGE_BYTES: usize = 256 << 10;
 const WAITING_MAX: usize = 64;
 
@@ -26,7 +26,7 @@ impl Drop for WaitingSlot {
     }
 }
 
-/// Makes a large answer when it is its turn. `None` if too many are waiting.
+/// Makes a large response when it is its turn. `None` if too many are waiting.
 pub(crate) async fn apart<T: Send + 'static>(make: impl FnOnce() -> T + Send + 'static) -> Option<T> {
     let before = WAITING.fetch_add(1, Ordering::Relaxed);
     let _slot = WaitingSlot;

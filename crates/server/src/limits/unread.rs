@@ -1,9 +1,9 @@
-//! Counts the answers that callers have not read yet, for each connection.
+//! Counts the responses that callers have not read yet, for each connection.
 //!
 //! `h2` gets at most about [`GIVEN_MAX`] bytes of a connection's answers that the socket has not
-//! taken; the rest waits with its call. The lists of records behind long answers may take
+//! taken; the rest waits with its call. The lists of records behind long responses may take
 //! [`TURNS_BYTES`] for each connection. A further range waits for its turn without its list, and is
-//! read again then. A small answer costs two additions here, no lock and no allocation.
+//! read again then. A small response costs two additions here, no lock and no allocation.
 //!
 //! A single task gives and writes all answers of a connection.
 
@@ -21,7 +21,7 @@ use crate::lock;
 const GIVEN_MAX: usize = 2 << 20;
 /// This much of it needs no entry in the account.
 const GIVEN_FREE: usize = 128 << 10;
-/// What `h2` needs for a stream whose answer waits, as measured.
+/// What `h2` needs for a stream whose response waits, as measured.
 const STREAM_BYTES: usize = 2 << 10;
 
 /// The limit of wakers for streams that wait for room: several times the number of streams.
@@ -36,7 +36,7 @@ const ROOM_AGAIN: Duration = Duration::from_millis(100);
 /// A range that has not had its turn after this time is refused.
 const TURN_WAIT: Duration = Duration::from_secs(30);
 
-/// The unread answers of one connection.
+/// The unread responses of one connection.
 #[derive(Debug)]
 pub(crate) struct Unread {
     /// Bytes that `h2` got and the socket has not taken.
@@ -98,7 +98,7 @@ impl Unread {
         self.has_moved.swap(false, Ordering::Relaxed)
     }
 
-    /// Increases with each piece of an answer for which a caller has made room.
+    /// Increases with each piece of a response for which a caller has made room.
     pub(crate) fn taken(&self) -> u64 {
         self.taken.load(Ordering::Relaxed)
     }
@@ -107,7 +107,7 @@ impl Unread {
         self.taken.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Ready when `h2` may be given the next piece of a long answer.
+    /// Ready when `h2` may be given the next piece of a long response.
     pub(crate) fn poll_room(&self, cx: &Context<'_>) -> Poll<()> {
         if self.given.load(Ordering::Relaxed) < GIVEN_MAX {
             return Poll::Ready(());
@@ -163,7 +163,7 @@ impl Drop for Given {
 }
 
 impl Share {
-    /// True if `h2` may get an answer whole, without asking whether the caller has room for it.
+    /// True if `h2` may get a response whole, without asking whether the caller has room for it.
     pub(crate) fn takes_whole(&self, len: usize) -> bool {
         let given = self.unread.given.load(Ordering::Relaxed) + len + STREAM_BYTES;
         len <= SMALL && (given <= GIVEN_FREE || (given <= GIVEN_MAX && self.may_give_more()))
@@ -178,7 +178,7 @@ impl Share {
         is_held
     }
 
-    /// The turn of a long answer that keeps this many bytes, unless it has to wait.
+    /// The turn of a long response that keeps this many bytes, unless it has to wait.
     pub(crate) fn try_turn(self: &Arc<Self>, bytes: usize) -> Option<Turn> {
         if !self.has_room(bytes) {
             return None;
@@ -190,7 +190,7 @@ impl Share {
         Some(Turn { held: self.hold(What::Answer, bytes).ok()?, _units: units })
     }
 
-    /// Waits for the turn of a long answer, and until there is room for it. The answers of one
+    /// Waits for the turn of a long response, and until there is room for it. The responses of one
     /// connection get their turns in order.
     pub(crate) async fn turn(self: &Arc<Self>, bytes: usize) -> Result<Turn, NoTurn> {
         let units = units(bytes);
@@ -209,15 +209,15 @@ impl Share {
     }
 }
 
-/// A single answer may be larger than the limit.
+/// A single response may be larger than the limit.
 fn units(bytes: usize) -> u32 {
     (bytes.min(TURNS_BYTES).div_ceil(TURN_UNIT)) as u32
 }
 
-/// A long answer did not get its turn.
+/// A long response did not get its turn.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum NoTurn {
-    #[error("too many long answers were not read, on this connection or by others: read them, or try again")]
+    #[error("too many long responses were not read, on this connection or by others: read them, or try again")]
     TooLate,
     #[error(transparent)]
     Spent(#[from] Spent),

@@ -219,7 +219,7 @@ async fn connect(addresses: &[String]) -> Result<(String, TcpStream), End> {
             Ok((address, Ok(Err(error)))) => why.push((address, in_words(&error))),
             Ok((address, Err(_))) => {
                 is_late = true;
-                why.push((address, format!("no answer within {CONNECT:?}")));
+                why.push((address, format!("no response within {CONNECT:?}")));
             }
             // A task is cancelled only when the runtime ends.
             Err(_) => return Err(End::Stopping),

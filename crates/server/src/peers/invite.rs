@@ -1,10 +1,10 @@
 //! How a member that was added through etcd's API finds out which member it is.
 //!
 //! etcd gives no token to a new member. The member is started with the peer URLs of all members,
-//! including its own, and asks the others which member is expected at its URL. The answer is a join
-//! token.
+//! including its own, and asks the others which member is expected at its URL. The response is a
+//! join token.
 //!
-//! Only a caller that could be a member gets an answer: it must have a certificate of the
+//! Only a caller that could be a member gets a response: it must have a certificate of the
 //! operator's CA, or know the cluster secret. Where members speak plain text, everyone gets one, as
 //! in etcd. The peer URL of the caller is believed, also as in etcd, but only until the member has
 //! joined.
@@ -151,5 +151,5 @@ async fn ask_one(
         }
     };
     let answer = join::exchange(&mut stream, frame::kind::INVITE, request, frame::kind::INVITED).await?;
-    String::from_utf8(answer.to_vec()).map_err(|_| End::Protocol("its answer is not valid text".to_owned()))
+    String::from_utf8(answer.to_vec()).map_err(|_| End::Protocol("its response is not valid text".to_owned()))
 }

@@ -22,7 +22,7 @@ use super::{End, PeerEvent, Shared, frame};
 use crate::certs::authority::{MEMBER_NAME, Secrets};
 use crate::peers::join_token::{self, JoinToken};
 
-/// The timeout for one member of the token, from the first packet to the answer.
+/// The timeout for one member of the token, from the first packet to the response.
 const ATTEMPT: Duration = Duration::from_secs(3);
 const CONNECT: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_millis(50);
@@ -136,7 +136,7 @@ pub(crate) async fn fetch(token: &JoinToken, send_event: &(impl Fn(PeerEvent) + 
 
 async fn ask(config: &Arc<ClientConfig>, address: &str, token: &JoinToken) -> Result<Secrets, End> {
     let stream = tokio::time::timeout(CONNECT, TcpStream::connect(address)).await;
-    let stream = stream.map_err(|_| End::Connect(format!("no answer within {CONNECT:?}")))??;
+    let stream = stream.map_err(|_| End::Connect(format!("no response within {CONNECT:?}")))??;
     let protocol = |why: &str| End::Protocol(why.to_owned());
     let name = MEMBER_NAME.try_into().map_err(|_| protocol("no name to ask for"))?;
     let connected = TlsConnector::from(config.clone()).connect(name, stream).await;
@@ -152,7 +152,7 @@ async fn ask(config: &Arc<ClientConfig>, address: &str, token: &JoinToken) -> Re
     Secrets::parse(text).map_err(End::Protocol)
 }
 
-/// Sends one request instead of a hello, and returns the answer. A refusal is an error.
+/// Sends one request instead of a hello, and returns the response. A refusal is an error.
 pub(super) async fn exchange(
     stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
     question: u8,

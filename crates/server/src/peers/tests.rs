@@ -914,7 +914,7 @@ mod secret {
                 *lock(&why) = refusal.why;
             }
         };
-        let joined = tokio::time::timeout(PATIENCE, fetch_secrets(&token, &send_event)).await.expect("no answer");
+        let joined = tokio::time::timeout(PATIENCE, fetch_secrets(&token, &send_event)).await.expect("no response");
         joined.ok_or_else(|| lock(&why).clone())
     }
 

@@ -1,4 +1,4 @@
-//! The etcd API: keys, transactions, leases and maintenance, with the same answers as etcd.
+//! The etcd API: keys, transactions, leases and maintenance, with the same responses as etcd.
 
 use crate::caller::Caller;
 use bytes::Bytes;

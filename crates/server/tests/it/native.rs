@@ -120,7 +120,7 @@ async fn keys() {
     let status = kv.call(v1::GetRequest { key: "none".to_owned(), ..Default::default() }).await.unwrap_err();
     assert_eq!((status.code(), error(&status).facts["revision"].as_str()), (Code::NotFound, "3"));
 
-    // A retry with the same request id gets the same answer. A different request is refused.
+    // A retry with the same request id gets the same response. A different request is refused.
     let once = v1::PutRequest { request: uuid(1), ..put("b", "x") };
     let first = kv.call(once.clone()).await.unwrap().into_inner().header.unwrap();
     let again = kv.call(once).await.unwrap().into_inner().header.unwrap();
@@ -600,8 +600,8 @@ async fn growth_is_refused_when_memory_is_full() {
     fixture.server.stop().await;
 }
 
-/// If remembered answers fill the memory, their bodies are dropped first, so that no request with a
-/// key is refused.
+/// If remembered responses fill the memory, their bodies are dropped first, so that no request with
+/// a key is refused.
 #[tokio::test]
 async fn keys_have_room_when_answers_fill_the_memory() {
     let fixture = Fixture::start_with(|config| {

@@ -176,7 +176,7 @@ async fn http1(fixture: &Fixture, path: &str, body: &str) -> (String, String) {
     (head.to_owned(), body.to_owned())
 }
 
-/// 300 unread answers of 10 MB.
+/// 300 unread responses of 10 MB.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_ranges_cost_little_and_end() {
     let timeout = Duration::from_secs(4);
@@ -213,7 +213,7 @@ async fn unread_ranges_cost_little_and_end() {
     assert!(fixture.metric("tenure_unread_ended_total{what=\"stream\"}").await >= 1.0);
 }
 
-/// The connection buffers small answers completely. It ends if they stay unread.
+/// The connection buffers small responses completely. It ends if they stay unread.
 #[tokio::test(flavor = "multi_thread")]
 async fn unread_small_answers_end_the_connection() {
     let timeout = Duration::from_secs(1);

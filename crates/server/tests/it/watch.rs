@@ -20,7 +20,8 @@ impl Stream {
     async fn open(fixture: &Fixture) -> Self {
         let (requests, receiver) = mpsc::channel(1024);
         let mut client = Caller::new(fixture.channel().await);
-        // The headers arrive with the first answer, so the first request must be sent before this.
+        // The headers arrive with the first response, so the first request must be sent before
+        // this.
         let answers = client.exchange(ReceiverStream::new(receiver)).await.unwrap().into_inner();
         Self { requests, answers }
     }
@@ -37,7 +38,7 @@ impl Stream {
 
     async fn next(&mut self) -> pb::WatchResponse {
         let next = tokio::time::timeout(PATIENCE, self.answers.message());
-        next.await.expect("an answer in time").unwrap().expect("an open stream")
+        next.await.expect("a response in time").unwrap().expect("an open stream")
     }
 }
 
@@ -164,7 +165,7 @@ async fn filters_and_progress() {
     let mut kv = Caller::new(fixture.channel().await);
     let mut stream = Stream::open(&fixture).await;
     let progress = || pb::watch_request::RequestUnion::ProgressRequest(pb::WatchProgressRequest {});
-    // The stream has no watcher yet, so this gets no answer.
+    // The stream has no watcher yet, so this gets no response.
     stream.send(progress()).await;
     stream.create("k", |create| create.filters = vec![pb::watch_create_request::FilterType::Noput.into()]).await;
     assert!(stream.next().await.created);
@@ -185,7 +186,7 @@ async fn filters_and_progress() {
     fixture.server.stop().await;
 }
 
-/// A watcher of a range gets one answer for a transaction. Watchers of single keys get their own.
+/// A watcher of a range gets one response for a transaction. Watchers of single keys get their own.
 #[tokio::test]
 async fn one_revision_is_not_split() {
     let fixture = Fixture::start().await;

@@ -36,14 +36,14 @@ impl Stream {
     }
 
     async fn try_next(&mut self) -> Result<Option<v1::WatchReply>, tonic::Status> {
-        tokio::time::timeout(PATIENCE, self.0.message()).await.expect("an answer in time")
+        tokio::time::timeout(PATIENCE, self.0.message()).await.expect("a response in time")
     }
 
     async fn next(&mut self) -> v1::WatchReply {
         self.try_next().await.unwrap().expect("an open stream")
     }
 
-    /// The next answer that is not a bookmark.
+    /// The next response that is not a bookmark.
     async fn change(&mut self) -> v1::WatchReply {
         loop {
             let reply = self.next().await;
@@ -448,7 +448,7 @@ async fn the_ring_says_when_it_is_too_short() {
     let resync = stream.next().await;
     assert_eq!(resync.r#type(), Type::ResyncRequired);
     assert!(resync.from > first && resync.from < first + 1_000, "{resync:?}");
-    assert!(stream.try_next().await.unwrap().is_none(), "the last answer");
+    assert!(stream.try_next().await.unwrap().is_none(), "the last response");
     // The changes after this position are complete.
     let mut stream = Stream::open(&fixture, v1::WatchRequest { resume: resync.resume, ..of_kind("session") }).await;
     stream.next().await;
@@ -564,7 +564,7 @@ async fn wrong_requests_are_named() {
 
 // ---- over HTTP ----
 
-/// The answer to a GET over HTTP/1.0, whose body ends with the connection.
+/// The response to a GET over HTTP/1.0, whose body ends with the connection.
 struct Lines(BufReader<TcpStream>);
 
 impl Lines {
@@ -694,7 +694,7 @@ async fn a_long_poll_never_goes_back() {
     put_all(&mut kv, &["a/1", "a/2"], "y").await;
     let woken = tokio::time::timeout(PATIENCE, waiting).await.unwrap().unwrap();
     assert_eq!((woken.events.len(), unmarked(&woken.resume)), (2, "4.1"));
-    // The answer has the time of the event, not of the call.
+    // The response has the time of the event, not of the call.
     let wall = crate::unix_ms();
     let ages: Vec<_> = woken.events.iter().map(|event| wall.saturating_sub(event.unix_ms)).collect();
     assert!(ages.iter().all(|age| *age < 60_000), "{ages:?}");

@@ -99,7 +99,7 @@ struct Commit {
     created: BTreeSet<SessionId>,
     ended: Vec<SessionId>,
     ended_waits: Vec<(Waiter, Result<OpReply, Rejection>)>,
-    /// The caller waits for its answer.
+    /// The caller waits for its reply.
     waits: bool,
 }
 
@@ -275,7 +275,7 @@ impl Model {
         reply
     }
 
-    /// Forgets the answers that a client has received. A request with such an answer is refused.
+    /// Forgets the replies that a client has received. A request with such a reply is refused.
     fn acknowledge(&mut self, request: RequestId) -> Result<(), Rejection> {
         let (scope, _) = request_key(request);
         let (seq, acked_below, forgotten) = match request {

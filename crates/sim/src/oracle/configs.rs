@@ -58,7 +58,7 @@ pub fn key(call: &Call) -> Option<&str> {
     })
 }
 
-/// The answer to a change of configuration.
+/// The reply to a change of configuration.
 pub fn changed(answer: &Answer) -> Option<v1::ConfigChangeReply> {
     match answer {
         Answer::ConfigPublish(after)
@@ -88,7 +88,7 @@ pub struct Configs {
 
 #[derive(Default)]
 struct Versions {
-    /// By number: the revision, the call that got the answer, and the version that it was to copy,
+    /// By number: the revision, the call that got the reply, and the version that it was to copy,
     /// or zero.
     reported: BTreeMap<u64, (u64, u64, u64)>,
     /// The contents at the members, with the version that each is a copy of.

@@ -1,7 +1,7 @@
 //! Checks what is held under a token: locks in any mode, the lead of an election, the registration
 //! of an instance.
 //!
-//! # What is checked, using the answers of clients
+//! # What is checked, using the replies of clients
 //!
 //! - Grants that exclude each other never share a token.
 //! - Before a client learns of a later grant, the earlier one had ended: a client had asked for its

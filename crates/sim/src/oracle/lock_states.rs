@@ -49,7 +49,7 @@ pub struct LockStates {
     /// Grants whose end was requested. A released lock is not kept for its owner.
     may_end: BTreeSet<(Vec<u8>, u64)>,
     /// Changes of the number of permits by revision (from and to), according to the members and to
-    /// the answers of clients.
+    /// the replies of clients.
     sizes: BTreeMap<u64, (u32, u32)>,
     reported: BTreeMap<u64, (u32, u32)>,
     /// Sessions that were named as the next leader, before all waiters.
@@ -67,7 +67,7 @@ impl LockStates {
         self.named.insert(session);
     }
 
-    /// A client received the answer that it has changed the number of permits.
+    /// A client received the reply that it has changed the number of permits.
     pub fn resized(&mut self, at: u64, from: u32, to: u32) {
         if from != to {
             self.reported.insert(at, (from, to));

@@ -1,6 +1,6 @@
-//! Checks the promises of the native primitives, using the answers of clients.
+//! Checks the promises of the native primitives, using the replies of clients.
 //!
-//! Every commit has a revision of its own, so the answers of all clients have one order.
+//! Every commit has a revision of its own, so the replies of all clients have one order.
 //!
 //! # What is checked
 //!
@@ -104,7 +104,7 @@ pub struct Primitives {
     stays: BTreeSet<String>,
     /// Keys with an unknown outcome.
     unclear: BTreeSet<String>,
-    /// How many answers were checked.
+    /// How many replies were checked.
     pub checked: u64,
 }
 
@@ -472,7 +472,7 @@ impl Primitives {
 
     /// An effect is a single attempt, whose result is the note of its author.
     fn effect(&mut self, call: u64, key: &str, reply: &v1::IdempotencyOnceReply, at: u64) -> Result<(), String> {
-        let Some(record) = &reply.record else { return Err("an answer without a record".into()) };
+        let Some(record) = &reply.record else { return Err("a response without a record".into()) };
         if !reply.already_done {
             self.grant(call, key, record.attempt, 1)?;
         }

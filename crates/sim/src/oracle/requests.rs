@@ -1,4 +1,4 @@
-//! Checks that a request id always gets the same answer.
+//! Checks that a request id always gets the same reply.
 
 use std::collections::BTreeMap;
 use tenure_machine::{OpReply, Rejection, Reply, RequestId, TxnReply};
@@ -25,7 +25,7 @@ impl Requests {
             self.answers.insert(id, reply.clone());
             return Ok(());
         };
-        // If two callers ask at once, the one whose request ran may get its answer second.
+        // If two callers ask at once, the one whose request ran may get its reply second.
         let is_first = first.replayed && first.revision == reply.revision;
         if !reply.replayed && !is_first {
             return Err(format!("request {id:?} was answered {first:?} and ran again: {reply:?}"));

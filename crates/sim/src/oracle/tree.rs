@@ -5,12 +5,12 @@
 //! - A write that failed or was refused changes nothing.
 //! - The numbers in the sequence names of a parent only grow, so no name is issued twice.
 //! - An ephemeral node goes in the commit that ends its session.
-//! - A member hands out the changes of a revision before any answer or read that shows them.
+//! - A member hands out the changes of a revision before any reply or read that shows them.
 //! - A node counts its children correctly.
 //!
 //! The check builds its own tree from the changes that members hand out, and compares reads with
 //! it. Every write begins by creating a node that is named after it ([`name`]). So its commit is
-//! recognised even if its answer is lost. Changes do not carry the data of a node: that is only
+//! recognised even if its reply is lost. Changes do not carry the data of a node: that is only
 //! compared between members (`state.rs`).
 
 use crate::trace::Counts;

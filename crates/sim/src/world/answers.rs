@@ -68,7 +68,7 @@ impl World {
         if let Some(id) = call.txn.request {
             self.check_repeated(id, call, &reply)?;
             self.requests.answered(id, &reply)?;
-            // An answer that only returns state is not kept if it is large.
+            // A reply that only returns state is not kept if it is large.
             let returns_state = matches!(&reply.result, Ok(r) if matches!(r.results[..], [OpReply::Range(_)]));
             let may_come_again = self.options.alone && call.kind == Kind::Basic && !returns_state;
             if may_come_again && self.random.chance(1, 6) {
@@ -146,7 +146,7 @@ impl World {
             spoil(txn, &mut reply);
         }
         match &reply.result {
-            // A later request has confirmed that the answer arrived, so it is forgotten.
+            // A later request has confirmed that the reply arrived, so it is forgotten.
             Err(why) if why.leaves_open() => Ok(()),
             _ => self.requests.answered(id, &reply),
         }
@@ -159,7 +159,7 @@ impl World {
             }
             return;
         }
-        // The retry of a change with a large answer only learns that it was made.
+        // The retry of a change with a large reply only learns that it was made.
         if result.results == [OpReply::ResultNotRetained] {
             for (key, left) in call.writes() {
                 self.record(call, &key, None, Some(left));

@@ -4,8 +4,8 @@ use crate::disk::Lie;
 use tenure_machine::{Machine, Txn};
 use tenure_replica::Sabotage;
 
-/// A deliberate bug in a run, to test that a check finds it. Bugs that only change a request or an
-/// answer are in the tests: see `Options`.
+/// A deliberate bug in a run, to test that a check finds it. Bugs that only change a request or a
+/// reply are in the tests: see `Options`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Bug {
     /// The disks break their guarantees.
@@ -34,7 +34,7 @@ pub enum Bug {
     OneRunner,
     /// The door of the tree keeps a connection open after a lost write, and reuses its number.
     SkipLostWrite,
-    /// The door of the tree hands out the changes of a poll after its answers.
+    /// The door of the tree hands out the changes of a poll after its replies.
     LateEvents,
 }
 

@@ -1,6 +1,6 @@
 //! The path of a call: a client sends it to a member, waits, gives up, and retries.
 //!
-//! A call is one request of a client, with all its attempts. An attempt or its answer may get lost.
+//! A call is one request of a client, with all its attempts. An attempt or its reply may get lost.
 //! Only a call with a request id is retried after an unknown outcome.
 
 use super::bugs::{Bug, Door};
@@ -11,7 +11,7 @@ use tenure_machine::*;
 use tenure_replica::{Answer, Member, Renewal, Role};
 
 const TRIES_MAX: u32 = 6;
-/// How long one-shot requests get the same answer.
+/// How long one-shot requests get the same reply.
 const ANSWERS_KEPT_US: u64 = 600 * SECOND;
 /// A reachable leader that does not answer is given up after this many election timeouts.
 const PATIENCE: u64 = 5;
@@ -73,7 +73,7 @@ impl World {
         self.begin(number, Some(index), self.clients[index].node, Kind::Native, txn)
     }
 
-    /// An answer is kept for ten minutes, by the members' count, and then removed.
+    /// A reply is kept for ten minutes, by the members' count, and then removed.
     pub(super) fn check_repeated(&mut self, id: RequestId, call: &Call, reply: &Reply) -> Result<(), String> {
         let Some(again) = self.repeated.get_mut(&id) else { return Ok(()) };
         match again.answered {
@@ -84,7 +84,7 @@ impl World {
             }
             _ => {
                 // After all that time, a retry runs as a new request. If that was too early, the
-                // client that has the first answer notices.
+                // client that has the first reply notices.
                 if self.now - again.since_us > ANSWERS_KEPT_US * 98 / 100 {
                     self.requests.is_over(id);
                 }
@@ -248,7 +248,7 @@ impl World {
         }
     }
 
-    /// Stale reads, and the answers that doors with a bug give by themselves.
+    /// Stale reads, and the replies that doors with a bug give by themselves.
     fn answered_at_the_door(&mut self, to: usize, call: &Call) -> Option<Outcome> {
         let member = self.nodes[to].member.as_ref()?;
         match (&call.kind, self.options.bug) {
@@ -336,7 +336,7 @@ impl World {
         }
     }
 
-    /// Whether a request or an answer is lost.
+    /// Whether a request or a reply is lost.
     fn loses_call(&mut self) -> bool {
         match self.options.cast {
             _ if self.healing => false,
@@ -421,7 +421,7 @@ impl World {
         Outcome::Read { records: reply.map(|r| r.records).unwrap_or_default(), revision }
     }
 
-    /// Sends an answer to the client, which may be gone.
+    /// Sends a reply to the client, which may be gone.
     fn reply(&mut self, node: usize, caller: Caller, outcome: Outcome) -> Result<(), String> {
         let Caller { call, attempt, .. } = caller;
         self.trace.say(|| format!("{} us: n{node} answers {call}.{attempt}: {outcome:?}", self.now));

@@ -91,7 +91,7 @@ impl World {
         if is_new {
             self.note(Who::Member(node), Happened::Leads { term: status.term });
             // Other members that still believe that they lead get reads. The time in which a wrong
-            // answer can be seen is short.
+            // reply can be seen is short.
             (0..self.nodes.len()).filter(|&other| other != node).for_each(|other| self.read_while_deposed(other));
         }
         if self.options.alone { self.inspect_lone_member() } else { Ok(()) }
@@ -154,7 +154,7 @@ impl World {
         Ok(())
     }
 
-    /// Every caller must get an answer in time. If the member can reach no other, it must answer
+    /// Every caller must get a reply in time. If the member can reach no other, it must answer
     /// within an election timeout, even if only with `Unknown`.
     pub(super) fn check_patience(&self, node: usize) -> Result<(), String> {
         let n = &self.nodes[node];
@@ -164,7 +164,7 @@ impl World {
         match n.tickets.values().find(|c| c.due_ms.is_some_and(|due| due < now || quickly(c))) {
             None => Ok(()),
             Some(c) => Err(format!(
-                "n{node} leaves call {} without an answer since {} us, alone since {:?}",
+                "n{node} leaves call {} without a response since {} us, alone since {:?}",
                 c.call, c.since_us, n.alone_us
             )),
         }

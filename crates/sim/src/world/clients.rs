@@ -2,7 +2,7 @@
 //! those for other primitives.
 //!
 //! A client does a few things at a time: it writes, reads, keeps a session and its locks, and
-//! retries under the same request id if it gets no answer. It talks to one member until that stops
+//! retries under the same request id if it gets no reply. It talks to one member until that stops
 //! answering, and then to another. There are few names, so that clients meet. A session counts as
 //! lost by the client's own clock, whatever the members say.
 
@@ -37,7 +37,7 @@ pub(super) struct Client {
     pub(super) in_session: Numbers,
     series: u64,
     in_series: Numbers,
-    /// The number of calls without an answer.
+    /// The number of calls without a reply.
     pub(super) open: usize,
     /// The version of each register when it last read it.
     pub(super) read: BTreeMap<Vec<u8>, Revision>,
@@ -48,7 +48,7 @@ pub(super) struct Client {
 #[derive(Default)]
 pub(super) struct Numbers {
     newest: u64,
-    /// Without an answer.
+    /// Without a reply.
     open: BTreeSet<u64>,
 }
 
@@ -99,7 +99,7 @@ impl Client {
         }
     }
 
-    /// The answer to a request has arrived, or it is given up.
+    /// The reply to a request has arrived, or it is given up.
     pub(super) fn close(&mut self, request: Option<RequestId>) {
         self.open -= 1;
         match request {
@@ -154,7 +154,7 @@ pub(super) struct Call {
     /// What had been acknowledged to any client by then.
     pub(super) revision_before: u64,
     pub(super) attempts: u32,
-    /// The newest attempt has no answer yet.
+    /// The newest attempt has no reply yet.
     pub(super) open: bool,
     /// An earlier attempt may have been done.
     pub(super) unknown: bool,
@@ -166,7 +166,7 @@ impl Call {
         matches!(self.kind, Kind::Read | Kind::StaleRead | Kind::Renewal(_))
     }
 
-    /// How long the client waits for an answer.
+    /// How long the client waits for a reply.
     pub(super) fn patience_us(&self, random: &mut Random) -> u64 {
         match &self.kind {
             Kind::Renewal(_) => random.between(300_000, 700_000),
@@ -174,7 +174,7 @@ impl Call {
         }
     }
 
-    /// Whether it may wait for its answer indefinitely.
+    /// Whether it may wait for its reply indefinitely.
     pub(super) fn waits(&self) -> bool {
         native::wait_ms(&self.txn) > 0
     }
@@ -246,7 +246,7 @@ pub(super) fn draw(workload: Workload, requester: &Requester<'_>, random: &mut R
         }
         _ => {
             let Some(mut txn) = basic(requester, random) else { return (Kind::Read, Txn::default()) };
-            // If a snapshot skips the answer, the grant is found by this owner.
+            // If a snapshot skips the reply, the grant is found by this owner.
             if let Some(Op::Call(asked)) = txn.then.first_mut()
                 && let tenure_machine::Call::LockAcquire(acquire) = &mut asked.call
                 && random.coin()

@@ -1,7 +1,7 @@
 //! Consul's clients: each has a node with a service and a check, and a session that competes for a
 //! few locks. `crate::oracle::consul` has the checks.
 //!
-//! A client sends each request to any member, and does not wait for the answer. Now and then it
+//! A client sends each request to any member, and does not wait for the reply. Now and then it
 //! abandons its session, fails its check, or removes its service or its node.
 //!
 //! # Limits
@@ -65,7 +65,7 @@ impl World {
         Ok(())
     }
 
-    /// Takes the answers that are for Consul's clients.
+    /// Takes the replies that are for Consul's clients.
     pub(super) fn consul_effects(&mut self, out: &mut Effects) {
         let ConsulClients { sessions, tickets, oracle } = &mut self.consul;
         out.answers.retain_mut(|(ticket, answer)| {

@@ -96,7 +96,7 @@ impl World {
         self.begin(number, None, node, Kind::Admin(change), txn)
     }
 
-    /// The operator has received an answer.
+    /// The operator has received a reply.
     pub(super) fn changed_members(&mut self, call: &Call, change: Change, reply: &Reply) -> Result<(), String> {
         let record = match &reply.result {
             Ok(result) => match result.results.first() {

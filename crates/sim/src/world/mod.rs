@@ -18,7 +18,7 @@
 //! - `network.rs`: connections between members, and what happens to messages on them.
 //! - `clients.rs`, `native.rs`: the requests of clients.
 //! - `calls.rs`, `answers.rs`: the path of a call to a member and back, and the checks of its
-//!   answer.
+//!   reply.
 //! - `tree.rs`: ZooKeeper's clients and their door.
 //! - `consul.rs`: Consul's clients.
 //! - `duties.rs`: what a leader does by itself: schedules and health checks.
@@ -95,7 +95,7 @@ pub struct Options {
     pub bug: Option<Bug>,
     /// A bug that changes requests before they are submitted.
     pub spoil_request: Option<fn(&mut Door<'_>)>,
-    /// A bug that changes the answer to a transaction.
+    /// A bug that changes the reply to a transaction.
     pub spoil_answer: Option<fn(&Txn, &mut Reply)>,
 }
 

@@ -3,7 +3,7 @@
 use super::clients::{Call, Kind};
 use std::fmt;
 
-/// After this time without any answer, the clients count as not served.
+/// After this time without any reply, the clients count as not served.
 const SILENCE_US: u64 = 700_000;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -90,7 +90,7 @@ impl fmt::Display for Happened {
             Self::Sound => "is sound again",
             Self::Heals => "the faults are over",
             Self::Served => "get answers",
-            Self::NotServed => "get no answers",
+            Self::NotServed => "get no responses",
         })
     }
 }
@@ -120,7 +120,7 @@ pub(super) struct Moments {
     /// The call that ended last.
     pub(super) newest: Option<(u64, CallOutcome)>,
     is_served: bool,
-    /// When a client first called since the last answer.
+    /// When a client first called since the last reply.
     asked_us: Option<u64>,
 }
 
@@ -162,7 +162,7 @@ impl Moments {
     }
 }
 
-/// Whether an answer counts. Waits for a lock may take long, and a stale read needs no majority.
+/// Whether a reply counts. Waits for a lock may take long, and a stale read needs no majority.
 fn counts(call: &Call) -> bool {
     call.client.is_some() && !call.waits() && !matches!(call.kind, Kind::StaleRead | Kind::Renewal(_))
 }

@@ -41,7 +41,7 @@ impl Holdings {
         keep(if is_lead { &mut self.leads } else { &mut self.locks }, release);
     }
 
-    /// Remembers what the answer to a call granted.
+    /// Remembers what the reply to a call granted.
     pub(super) fn remember(&mut self, call: &Call, answer: &Answer) {
         use v1::idempotency_begin_reply::Result::Granted;
         match (call, answer) {
@@ -562,7 +562,7 @@ pub(super) fn calls(txn: &Txn) -> impl Iterator<Item = &Call> {
     })
 }
 
-/// How long it may wait for its answer.
+/// How long it may wait for its reply.
 pub(super) fn wait_ms(txn: &Txn) -> u64 {
     let ms = |wait| match wait {
         Wait::None => 0,

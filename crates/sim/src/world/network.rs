@@ -151,7 +151,7 @@ impl World {
         })
     }
 
-    /// The dialled member reads the hello of the other side, or that one reads the answer.
+    /// The dialled member reads the hello of the other side, or that one reads the reply.
     fn hello(&mut self, pair: Pair, serial: u64, hello: Vec<u8>, is_answer: bool) -> Result<(), String> {
         let (at, far) = if is_answer { pair } else { (pair.1, pair.0) };
         if !self.stands(pair, serial) {

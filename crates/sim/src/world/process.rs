@@ -86,7 +86,7 @@ pub(super) struct Caller {
     pub(super) call: u64,
     pub(super) attempt: u32,
     pub(super) since_us: u64,
-    /// When it must have an answer in any case. Waits for a lock have no such time.
+    /// When it must have a reply in any case. Waits for a lock have no such time.
     pub(super) due_ms: Option<u64>,
 }
 
@@ -293,7 +293,7 @@ impl World {
         // What was applied before a fault is still committed.
         self.observe(node, &out)?;
         if self.options.tree {
-            // After a fault, no answer leaves.
+            // After a fault, no reply leaves.
             out.answers.retain(|_| result.is_ok());
             self.tree_effects(node, &mut out)?;
         }

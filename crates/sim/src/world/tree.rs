@@ -42,7 +42,7 @@ struct Client {
     /// The connection that it uses. It has left all its earlier ones.
     connection: Option<usize>,
     heard_us: u64,
-    /// The newest revision in an answer.
+    /// The newest revision in a reply.
     seen: Revision,
     /// The nodes of its last read, without those that it has tried to delete since.
     paths: Vec<Arc<str>>,
@@ -61,7 +61,7 @@ struct Connection {
     /// Requests that the door has not submitted yet.
     inbox: VecDeque<Request>,
     /// The writes that the client has sent, the door's number for the next one, and how many have
-    /// no answer yet.
+    /// no reply yet.
     sent: u64,
     next_number: u64,
     open_writes: usize,
@@ -234,7 +234,7 @@ impl World {
         refused.into_iter().try_for_each(|(asked, answer)| self.answer_tree(asked, answer))
     }
 
-    /// Hands out the changes of a poll, and takes the answers that are for clients of the tree.
+    /// Hands out the changes of a poll, and takes the replies that are for clients of the tree.
     pub(super) fn tree_effects(&mut self, node: usize, out: &mut Effects) -> Result<(), String> {
         let is_late = self.options.bug == Some(Bug::LateEvents) && !out.restored;
         if !is_late {
@@ -328,7 +328,7 @@ impl World {
             (client.session, client.heard_us) = (Some(session), now);
             client.seen = client.seen.max(done_at.unwrap_or_default());
         }
-        // Requests may have waited for this answer.
+        // Requests may have waited for this reply.
         self.later(0, move |w| w.serve_tree(id));
         Ok(())
     }

@@ -139,7 +139,7 @@ fn a_directory_that_comes_back_refilled() {
 
 #[test]
 fn a_local_flag_in_apply() {
-    // The answer may differ first, or the changes.
+    // The reply may differ first, or the changes.
     inside(Sabotage::LocalFlagInApply, 0..20, &["gave", "here and was"]);
 }
 
@@ -189,7 +189,7 @@ fn a_second_holder() {
     answer(second_holder, &["went to", "is held by"]);
 }
 
-/// A retry gets the answer of another request.
+/// A retry gets the reply of another request.
 fn wrong_replay(_: &Txn, reply: &mut Reply) {
     if reply.replayed {
         reply.revision = reply.revision.next();

@@ -55,7 +55,7 @@ async fn play(stage: Stage, ends_with_session: bool) -> Result<Ending> {
     server.await?;
     first.state(Tone::Over, "dead");
     ensure!(!order(client).await?, "the dead leader answers");
-    customers.sends(&first, Tone::Waiting, "no answer");
+    customers.sends(&first, Tone::Waiting, "no response");
     let change = timeout(if ends_with_session { LEASE * 20 } else { LEASE * 4 / 3 }, changes.next()).await;
     let phone = TcpListener::bind("127.0.0.1:0").await?;
     if let Ok(change) = change {

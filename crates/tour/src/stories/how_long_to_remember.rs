@@ -29,7 +29,7 @@ async fn play(stage: Stage, retention: u64) -> Result<Ending> {
     phone.sends(&shop, Tone::Plain, "22:00 pays 30 €");
     records.pay(&["ada".to_owned()])?;
     shop.mark(Tone::Done, "22:00 charges 30 €");
-    shop.mark(Tone::Over, "22:00 the answer is lost");
+    shop.mark(Tone::Over, "22:00 the response is lost");
     phone.state(Tone::Over, "battery empty");
     records.hour += NIGHT;
     phone.state(Tone::Held, "07:00 back");

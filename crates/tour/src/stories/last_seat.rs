@@ -59,7 +59,7 @@ async fn play(stage: Stage, way: Way) -> Result<Ending> {
     buyers.sends(&concert, Tone::Plain, format!("{calls} calls"));
     concert.sends(&buyers, Tone::Plain, format!("{refusals} times “too late”"));
     concert.state(if tickets == SEATS { Tone::Done } else { Tone::Wrong }, format!("{tickets} tickets"));
-    buyers.idle(format!("last answer after {} ms", longest.as_millis()));
+    buyers.idle(format!("last response after {} ms", longest.as_millis()));
 
     let says = match way {
         Way::Careless => "All of them saw free seats, and all of them have a ticket.",

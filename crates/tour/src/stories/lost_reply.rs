@@ -28,11 +28,11 @@ async fn pay(stage: Stage, has_key: bool) -> Result<Ending> {
             (false, true) => shop.mark(Tone::Done, "knows the key: charges nothing"),
         }
         if is_first {
-            shop.mark(Tone::Over, "the answer is lost");
-            phone.state(Tone::Waiting, "no answer");
+            shop.mark(Tone::Over, "the response is lost");
+            phone.state(Tone::Waiting, "no response");
         } else {
             shop.sends(&phone, Tone::Plain, String::from_utf8_lossy(&receipt.body));
-            phone.state(Tone::Done, "has an answer");
+            phone.state(Tone::Done, "has a response");
         }
     }
 

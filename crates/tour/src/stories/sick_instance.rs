@@ -96,8 +96,8 @@ async fn start_servers(stage: &Stage) -> Result<Vec<Invoices>> {
             while let Ok((mut caller, _)) = listener.accept().await {
                 let status = if is_sick.load(Ordering::SeqCst) { "500 Internal Server Error" } else { "200 OK" };
                 let answer = format!("HTTP/1.1 {status}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n");
-                // The request is short, and arrives in one piece. If the caller is gone, no answer
-                // is needed.
+                // The request is short, and arrives in one piece. If the caller is gone, no
+                // response is needed.
                 let _ = caller.read(&mut [0; 2_000]).await;
                 let _ = caller.write_all(answer.as_bytes()).await;
             }

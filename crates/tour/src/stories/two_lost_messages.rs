@@ -22,7 +22,7 @@ async fn play(stage: Stage, sends_again: bool, has_key: bool) -> Result<Ending> 
     shop.sends(&bob.lane, Tone::Plain, "refund 10 €");
     bob.book().await?;
     bob.lane.mark(Tone::Over, "its acknowledgement is lost");
-    shop.state(Tone::Waiting, "no answer from either");
+    shop.state(Tone::Waiting, "no response from either");
 
     if sends_again {
         for bank in [&ann, &bob] {

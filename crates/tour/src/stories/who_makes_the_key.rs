@@ -30,7 +30,7 @@ async fn play(stage: Stage, keys: [&str; 3]) -> Result<Ending> {
         let does = if ran.replayed { "known, sells nothing" } else { "new, sells a book" };
         shop.mark(tone, format!("{key}: {does}"));
         if what == "orders a book" {
-            shop.mark(Tone::Over, "the answer is lost");
+            shop.mark(Tone::Over, "the response is lost");
         }
     }
 

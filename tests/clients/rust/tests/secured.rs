@@ -76,7 +76,7 @@ async fn watches() -> Result {
     let mut etcd = connect().await?;
     let options = WatchOptions::new().with_prefix().with_prev_key();
     let mut watch = etcd.watch("rust/watches/", Some(options)).await?;
-    assert!(watch.message().await?.expect("an answer").created());
+    assert!(watch.message().await?.expect("a response").created());
     etcd.put("rust/watches/a", "1", None).await?;
     etcd.delete("rust/watches/a", None).await?;
     let mut events = Vec::new();
@@ -86,9 +86,9 @@ async fn watches() -> Result {
     assert_eq!(events[1].event_type(), EventType::Delete);
     assert_eq!(events[1].prev_kv().expect("the value before").value(), b"1");
     watch.request_progress().await?;
-    assert!(watch.message().await?.expect("an answer").events().is_empty());
+    assert!(watch.message().await?.expect("a response").events().is_empty());
     watch.cancel(0).await?;
-    assert!(watch.message().await?.expect("an answer").canceled());
+    assert!(watch.message().await?.expect("a response").canceled());
     Ok(())
 }
 
@@ -98,7 +98,7 @@ async fn leases_locks_and_elections() -> Result {
     let lease = etcd.lease_grant(60, None).await?.id();
     let (mut keeper, mut renewed) = etcd.lease_keep_alive(lease).await?;
     keeper.keep_alive().await?;
-    assert_eq!(renewed.message().await?.expect("an answer").ttl(), 60);
+    assert_eq!(renewed.message().await?.expect("a response").ttl(), 60);
     let held = etcd.lock("rust/lock", Some(LockOptions::new().with_lease(lease))).await?;
     let status = etcd.lease_time_to_live(lease, Some(LeaseTimeToLiveOptions::new().with_keys())).await?;
     assert_eq!(status.keys(), [held.key()]);
@@ -108,7 +108,7 @@ async fn leases_locks_and_elections() -> Result {
     let mut seen = etcd.observe("rust/office").await?;
     let elected = etcd.campaign("rust/office", "a", lease).await?;
     let leader = elected.leader().expect("a leader").clone();
-    assert_eq!(seen.message().await?.expect("an answer").kv().expect("a leader").value(), b"a");
+    assert_eq!(seen.message().await?.expect("a response").kv().expect("a leader").value(), b"a");
     etcd.proclaim("b", Some(ProclaimOptions::new().with_leader(leader.clone()))).await?;
     assert_eq!(etcd.leader("rust/office").await?.kv().expect("a leader").value(), b"b");
     etcd.resign(Some(ResignOptions::new().with_leader(leader))).await?;

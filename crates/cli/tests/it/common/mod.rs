@@ -420,13 +420,14 @@ pub(crate) fn http(address: &str, method: &str, path: &str, headers: &str, body:
         "{method} {path} HTTP/1.1\r\nhost: {address}\r\nconnection: close\r\ncontent-length: {length}\r\n{headers}\r\n"
     );
     stream.write_all(head.as_bytes())?;
-    // A server may refuse a large body after the head and close, but its answer can still be read.
+    // A server may refuse a large body after the head and close, but its response can still be
+    // read.
     let _ = stream.write_all(body);
     let mut answer = Vec::new();
     let _ = stream.read_to_end(&mut answer);
     let text = String::from_utf8_lossy(&answer).into_owned();
     let (head, body) = text.split_once("\r\n\r\n").unwrap_or((&text, ""));
     let status = head.split(' ').nth(1).and_then(|code| code.parse().ok());
-    let status = status.ok_or_else(|| std::io::Error::other(format!("no HTTP answer: {text:?}")))?;
+    let status = status.ok_or_else(|| std::io::Error::other(format!("no HTTP response: {text:?}")))?;
     Ok(Answer { status, body: body.to_owned() })
 }

@@ -1,4 +1,4 @@
-//! Situations where a client could get a wrong answer, or the answer of another client.
+//! Situations where a client could get a wrong response, or the response of another client.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Instant;
@@ -36,7 +36,7 @@ fn an_encoded_answer_can_be_read_again() {
     assert_eq!(app.runs(), 1);
 }
 
-/// A replay is the original answer, without the headers that belong to one exchange.
+/// A replay is the original response, without the headers that belong to one exchange.
 #[test]
 fn a_replay_keeps_the_headers_of_the_application() {
     let app = App::start(|_, line| {
@@ -104,7 +104,8 @@ fn with_cors() -> App {
     })
 }
 
-/// Whether a browser lets a page of this origin read the answer, including the headers of the gate.
+/// Whether a browser lets a page of this origin read the response, including the headers of the
+/// gate.
 fn is_readable(answer: &Message, origin: &str) -> bool {
     let exposed = answer.header("access-control-expose-headers").to_lowercase();
     let ours = ["idempotent-replayed", "idempotency-retry", "retry-after", "idempotency-key-expires"];
@@ -146,7 +147,7 @@ fn a_page_of_another_origin_can_read_every_answer() {
     assert_eq!(result(post(shop, "k", "{}"), shop), "201 made");
     assert_eq!(result(post(shop, "k", "{}"), shop), "201 made, again");
     assert_eq!(result(post(shop, "k", "[]"), shop), "422 mismatch");
-    // The stored answer allows the first page, and now another page reads it.
+    // The stored response allows the first page, and now another page reads it.
     let admin = "https://admin.test";
     assert_eq!(result(post(admin, "k", "{}"), admin), "201 made, again");
 
@@ -158,7 +159,7 @@ fn a_page_of_another_origin_can_read_every_answer() {
     let evil = gate.ask("OPTIONS /a", "Origin: https://evil.test\r\nAccess-Control-Request-Method: POST\r\n", "");
     assert!(!evil.header("access-control-allow-headers").to_lowercase().contains("idempotency-key"), "{evil:?}");
 
-    // An answer that an operator entered later names no page.
+    // A response that an operator entered later names no page.
     let fails = || gate.keyed("/fails", "f", &format!("Origin: {admin}\r\n"), "{}");
     assert_eq!(fails().status(), 503);
     ok(&records.address, &["gate", "settle", "complete", "f", "--body", "made"]);
@@ -319,7 +320,7 @@ fn credentials_have_many_names() {
     }
 }
 
-/// The answer was lost, and the token was refreshed before the retry. But this could also be a
+/// The response was lost, and the token was refreshed before the retry. But this could also be a
 /// stranger who guessed the key.
 #[test]
 fn other_credentials_get_neither_a_second_run_nor_the_answer() {
@@ -332,7 +333,7 @@ fn other_credentials_get_neither_a_second_run_nor_the_answer() {
         ("Authorization: Bearer opaque-1\r\n".to_owned(), "Authorization: Bearer opaque-2\r\n".to_owned()),
         (cookie("sessionid", 1), cookie("sessionid", 2)),
         (cookie("JSESSIONID", 1), cookie("JSESSIONID", 2)),
-        // A visitor has got a session from another answer, or has lost it.
+        // A visitor has got a session from another response, or has lost it.
         (String::new(), cookie("sessionid", 3)),
         (cookie("sessionid", 4), String::new()),
         (String::new(), jwt("https://a.test", "alice", 5)),
@@ -412,7 +413,7 @@ fn a_condition_of_the_request_does_not_apply_to_its_check() {
     }
 }
 
-/// The application decides whether a caller may still read the answer.
+/// The application decides whether a caller may still read the response.
 #[test]
 fn a_route_can_have_callers_checked_before_a_replay() {
     static ALLOWED: AtomicBool = AtomicBool::new(true);
@@ -444,7 +445,7 @@ fn a_route_can_have_callers_checked_before_a_replay() {
     assert_eq!(ask(&first).summary(), "201 charge 1, again");
 }
 
-/// The application is cut off in the middle of a successful answer.
+/// The application is cut off in the middle of a successful response.
 #[test]
 fn a_part_is_never_stored_as_the_whole() {
     let app = App::start(|request, line| {
@@ -469,7 +470,7 @@ fn a_part_is_never_stored_as_the_whole() {
     }
 }
 
-/// Old servers close the connection to say that the answer ends.
+/// Old servers close the connection to say that the response ends.
 #[test]
 fn an_answer_may_end_with_its_connection() {
     let app = App::start(|_, line| {
@@ -482,7 +483,7 @@ fn an_answer_may_end_with_its_connection() {
     assert_eq!(gate.ask("GET /a", "", "").summary(), "200 all of it");
 }
 
-/// The client is cut off in the middle of an answer, but the application completes it.
+/// The client is cut off in the middle of a response, but the application completes it.
 #[test]
 fn a_client_that_was_cut_off_gets_the_whole_answer_later() {
     let latch = Latch::default();
@@ -502,11 +503,11 @@ fn a_client_that_was_cut_off_gets_the_whole_answer_later() {
     assert_eq!(gate.ask("POST /a", "Idempotency-Key: k\r\n", "{}").summary(), "409 in-flight");
     latch.open();
     let result = || gate.ask("POST /a", "Idempotency-Key: k\r\n", "{}").summary();
-    wait_for("the answer", || result() != "409 in-flight");
+    wait_for("the response", || result() != "409 in-flight");
     assert_eq!(result(), "200 first second, again");
 }
 
-/// An answer that is too large to store is passed on completely, and the request does not run
+/// A response that is too large to store is passed on completely, and the request does not run
 /// again.
 #[test]
 fn a_large_answer_is_passed_on_and_not_kept() {
@@ -527,7 +528,7 @@ fn a_large_answer_is_passed_on_and_not_kept() {
     assert_eq!(app.runs(), 2);
 }
 
-/// An endless answer must not fill the memory of the gate.
+/// An endless response must not fill the memory of the gate.
 #[test]
 fn an_endless_answer_is_passed_on_as_it_comes() {
     let latch = Latch::default();
@@ -543,7 +544,7 @@ fn an_endless_answer_is_passed_on_as_it_comes() {
     let gate = Gate::before(&app);
     let mut client = Line::to(&gate.address);
     client.send(request("POST /ask", "Idempotency-Key: k\r\n", b"{}")).unwrap();
-    // The first event arrives although the answer has not ended.
+    // The first event arrives although the response has not ended.
     assert_eq!(client.head().unwrap().unwrap().status(), 200);
     while client.line().unwrap() != "data: 1\n" {}
     latch.open();

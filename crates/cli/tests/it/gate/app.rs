@@ -1,4 +1,4 @@
-//! The application behind the gate: a real HTTP server whose answers a test defines, and which
+//! The application behind the gate: a real HTTP server whose responses a test defines, and which
 //! records its requests.
 
 use std::io::Result;
@@ -75,7 +75,7 @@ impl App {
         Self { address: address.to_owned(), shared, listener, listening: Some(listening) }
     }
 
-    /// Each request is a charge, and the answer has its number.
+    /// Each request is a charge, and the response has its number.
     pub(crate) fn charging() -> Self {
         Self::start(charge)
     }
@@ -125,7 +125,7 @@ pub(crate) fn charge(request: &Message, line: &mut Line) -> Result<()> {
     answer(line, 201, "", format!("charge {}", request.number))
 }
 
-/// An answer with its length. `headers` are whole lines.
+/// A response with its length. `headers` are whole lines.
 pub(crate) fn answer(line: &mut Line, status: u16, headers: &str, body: impl AsRef<[u8]>) -> Result<()> {
     let body = body.as_ref();
     let head = format!("HTTP/1.1 {status} Status\r\nContent-Length: {}\r\n{headers}\r\n", body.len());

@@ -132,7 +132,7 @@ fn unusual_requests_arrive() {
     }
 }
 
-/// An ambiguous answer of the application must not become the answer to another client.
+/// An ambiguous answer of the application must not become the response to another client.
 #[test]
 fn answers_with_two_meanings_spoil_nothing() {
     let app = App::start(|request, line| {

@@ -2,7 +2,7 @@
 //! on both sides of the gate are cut at random bytes and the gate is killed.
 //!
 //! For each key, the application gets the request at most once. All answers that arrive are equal,
-//! and come from that run. Each client finally gets the answer or `needs-reconcile`, and then
+//! and come from that run. Each client finally gets the response or `needs-reconcile`, and then
 //! `tenure gate list` shows the key.
 //!
 //! `GATE_PROOF=whole` runs many more rounds and clients, with another seed each time.
@@ -103,8 +103,8 @@ fn a_key_runs_once_whatever_breaks() {
         let headers = format!("Idempotency-Key: {key}\r\n");
         let results = std::thread::scope(|scope| {
             let insisting = scope.spawn(|| at_once(clients, |_| insist(&to_gate, &headers, &dice)));
-            // The first round and the additional ones have no kill, so that some clients get an
-            // answer.
+            // The first round and the additional ones have no kill, so that some clients get a
+            // response.
             for _ in 0..if round < rounds { round.min(2) } else { 0 } {
                 dice.nap(400);
                 gate.kill();

@@ -74,7 +74,7 @@ fn d2_2_keys_are_compared_exactly() {
     }
 }
 
-/// 2.3: "The resource SHOULD define such expiration policy and publish it." Each answer has it.
+/// 2.3: "The resource SHOULD define such expiration policy and publish it." Each response has it.
 #[test]
 fn d2_3_an_answer_tells_how_long_its_key_is_known() {
     let app = App::charging();

@@ -134,7 +134,7 @@ fn a_route_can_name_the_resource() {
     assert_eq!(result("POST /elsewhere", "reports/a;7"), "200 POST /elsewhere");
 }
 
-/// A retry of the old owner still gets its answer.
+/// A retry of the old owner still gets its response.
 #[test]
 fn a_fenced_write_can_have_a_key_too() {
     let app = App::charging();

@@ -6,7 +6,7 @@
 //!
 //! - `once`: something could run twice.
 //! - `retries`: an honest retry could be refused.
-//! - `answers`: a client could get a wrong answer.
+//! - `answers`: a client could get a wrong response.
 //! - `passing`: an application could stop working behind the gate.
 //! - `draft`: the requirements of the Idempotency-Key draft.
 //! - `bad_http`: attempts to split or join requests.
@@ -158,7 +158,7 @@ impl Gate {
         ask(&self.address, operation, headers, body)
     }
 
-    /// Posts JSON under a key, and returns the answer in one line.
+    /// Posts JSON under a key, and returns the response in one line.
     fn post(&self, path: &str, key: &str, body: &str) -> String {
         self.keyed(path, key, "", body).summary()
     }

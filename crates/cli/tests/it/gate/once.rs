@@ -27,7 +27,7 @@ fn a_timeout_after_the_charge_does_not_free_the_key() {
     assert_eq!(app.runs(), statuses.len());
 }
 
-/// The first answer comes long after its client has gone.
+/// The first response comes long after its client has gone.
 #[test]
 fn the_exchange_continues_without_its_client() {
     let (app, latch) = App::held();
@@ -46,7 +46,7 @@ fn the_exchange_continues_without_its_client() {
     // This retry may arrive while the first request is still running.
     assert_eq!(gate.ask("POST /charge", "Idempotency-Key: k2\r\n", "{}").summary(), "201 charge 2, again");
     let result = || gate.ask("POST /impatient", "Idempotency-Key: k1\r\n", "{}").summary();
-    wait_for("the first answer", || result() != "409 in-flight");
+    wait_for("the first response", || result() != "409 in-flight");
     assert_eq!(result(), "201 charge 1, again");
     assert_eq!(app.runs(), 2);
 }
@@ -77,7 +77,7 @@ fn half_a_request_never_arrives() {
 /// An application may close an idle connection just when the next request arrives.
 #[test]
 fn keyed_requests_have_connections_of_their_own() {
-    // It closes the connection after each answer, as if the idle time had just ended.
+    // It closes the connection after each response, as if the idle time had just ended.
     let app = App::start(|request, line| {
         charge(request, line)?;
         if request.operation().starts_with("POST") { Err(Error::other("idle for too long")) } else { Ok(()) }
@@ -148,11 +148,11 @@ fn a_long_request_is_in_flight_as_long_as_it_runs() {
         assert_eq!(gate.post("/export", "k", "{}"), "409 in-flight");
     }
     latch.open();
-    wait_for("the answer", || gate.post("/export", "k", "{}") == "201 charge 1, again");
+    wait_for("the response", || gate.post("/export", "k", "{}") == "201 charge 1, again");
     assert_eq!(app.runs(), 1);
 }
 
-/// Without a key, the answer cannot be fetched later.
+/// Without a key, the response cannot be fetched later.
 #[test]
 fn a_plain_request_that_takes_too_long_gets_504() {
     let (app, latch) = App::held();
@@ -303,8 +303,8 @@ fn two_gates_share_their_records() {
     assert_eq!(app.runs(), 1);
 }
 
-/// A phone that was offline retries after the answer was deleted, but while the key is still known.
-/// The shortest retention is a minute of log time, which no clock of a test can advance.
+/// A phone that was offline retries after the response was deleted, but while the key is still
+/// known. The shortest retention is a minute of log time, which no clock of a test can advance.
 #[test]
 #[ignore = "needs a minute"]
 fn the_key_outlives_its_answer() {
@@ -323,7 +323,7 @@ fn the_key_outlives_its_answer() {
         std::thread::sleep(Duration::from_millis(500));
     }
     let mut result = String::new();
-    wait_for("the answer to be forgotten", || {
+    wait_for("the response to be forgotten", || {
         result = gate.post("/charge", "k", "{}");
         result != "201 charge 1, again"
     });

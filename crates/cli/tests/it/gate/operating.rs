@@ -200,7 +200,7 @@ fn unknown_outcomes_are_listed_and_settled_one_by_one() {
     let undecided = json(at, &["once", "list", "--all-scopes", "--state", "needs-reconcile"])["records"].clone();
     let two = undecided.as_array().unwrap().iter().find(|record| record["key"] == "two").unwrap();
     ok(at, &["once", "delete", "two", "--scope", two["scope"].as_str().unwrap()]);
-    // The work was done, and the operator enters the answer that the client should have got.
+    // The work was done, and the operator enters the response that the client should have got.
     ok(at, &["gate", "settle", "complete", "three", "--status", "201", "--body", "receipt 3"]);
     assert_eq!(gate.post("/charge?a=1", "one", "{}"), "201 charge 5");
     // The key was deleted, so a request with another body may use it.
@@ -259,6 +259,6 @@ fn metrics_count_replays() {
         "two replays: {}",
         ask(&pages, "GET /metrics", "", "").text()
     );
-    // A secret key may be the only protection of an answer.
+    // A secret key may be the only protection of a response.
     assert!(!gate.log().contains("secret-key") && !ask(&pages, "GET /metrics", "", "").text().contains("secret-key"));
 }

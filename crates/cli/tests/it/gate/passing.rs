@@ -59,11 +59,12 @@ fn an_early_refusal_reaches_a_client_that_is_still_sending() {
         Ok(())
     });
     let gate = Gate::before(&app);
-    // If the connection is closed at once, the answer is lost only sometimes, so this is repeated.
+    // If the connection is closed at once, the response is lost only sometimes, so this is
+    // repeated.
     for path in ["/patient", "/a", "/b", "/c", "/d", "/e"] {
         let mut client = Line::to(&gate.address);
         let _ = upload(&mut client, path, "");
-        let refused = client.answer("POST").expect("no reset").expect("an answer");
+        let refused = client.answer("POST").expect("no reset").expect("a response");
         assert_eq!(refused.summary(), "401 log in!", "{path}");
     }
 }
@@ -377,7 +378,8 @@ fn an_application_may_speak_only_http2() {
     assert_eq!([(); 2].map(|()| gate.ask("POST /a", "", "{}").summary()), ["200 "; 2]);
 }
 
-/// The application processes an upload while it arrives, and the client reads the answer meanwhile.
+/// The application processes an upload while it arrives, and the client reads the response
+/// meanwhile.
 #[test]
 fn bodies_without_a_key_are_not_held_back() {
     const PART: usize = 50_000;
@@ -495,7 +497,7 @@ fn an_upgraded_connection_carries_anything() {
     let switched = client.answer("GET").unwrap().unwrap();
     assert_eq!((switched.status(), &*switched.header("sec-websocket-accept")), (101, "x"), "{switched:?}");
     assert_eq!(client.exactly().unwrap(), *b"hi");
-    // The connection may be silent for longer than the time limit of an answer.
+    // The connection may be silent for longer than the time limit of a response.
     assert_eq!(gate.ask("GET /silent", "", "").status(), 504);
     for bytes in [[0, 1, 254], [255, 13, 10]] {
         client.send(bytes).unwrap();
@@ -525,7 +527,7 @@ fn answers_without_a_body_pass() {
     let gate = Gate::before(&app);
     let mut client = Line::to(&gate.address);
     // All requests use one connection: a body that ends at the wrong place would break the next
-    // answer.
+    // response.
     for (operation, status, length) in [
         ("HEAD /a", 200, "1234"),
         ("GET /304", 304, ""),
@@ -542,7 +544,7 @@ fn answers_without_a_body_pass() {
         assert_eq!(gate.post("/none", "k", "{}"), expected);
     }
     let number = app.runs() + 1;
-    assert_eq!(gate.post("/hints", "l", "{}"), format!("201 charge {number}"), "only the final answer counts");
+    assert_eq!(gate.post("/hints", "l", "{}"), format!("201 charge {number}"), "only the final response counts");
     assert_eq!(gate.post("/hints", "l", "{}"), format!("201 charge {number}, again"));
 }
 
@@ -568,7 +570,7 @@ fn a_client_that_expects_100_continue_gets_it() {
     }
 }
 
-/// Several requests on one connection, sent without waiting for the answers.
+/// Several requests on one connection, sent without waiting for the responses.
 #[test]
 fn answers_come_in_the_order_of_the_requests() {
     let latch = Latch::default();
@@ -583,7 +585,7 @@ fn answers_come_in_the_order_of_the_requests() {
         }
     });
     let gate = Gate::before(&app);
-    // Another client opens the latch, so that the first answer is late whatever the gate does.
+    // Another client opens the latch, so that the first response is late whatever the gate does.
     let mut client = Line::to(&gate.address);
     let all =
         [("POST /first", "Idempotency-Key: a\r\n"), ("GET /second", ""), ("PATCH /third", "Idempotency-Key: b\r\n")];

@@ -263,7 +263,7 @@ fn answers_with_odd_headers_are_passed_on_and_stored() {
     assert_eq!(app.runs(), odd.len());
 }
 
-/// An answer with too many headers to store is still passed on.
+/// A response with too many headers to store is still passed on.
 #[test]
 fn a_thousand_headers_do_not_make_the_outcome_unknown() {
     let app = App::start(|_, line| {

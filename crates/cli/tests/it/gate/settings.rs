@@ -53,7 +53,7 @@ fn a_route_can_require_a_key() {
     }
 }
 
-/// An answer may hold a secret. And a login may run again, because the retry needs a cookie.
+/// A response may hold a secret. And a login may run again, because the retry needs a cookie.
 #[test]
 fn a_route_can_keep_less() {
     let app = App::start(|request, line| {

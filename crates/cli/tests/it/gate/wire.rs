@@ -53,8 +53,8 @@ impl Message {
         String::from_utf8_lossy(&self.body).into_owned()
     }
 
-    /// The answer in one line: `201 made`, `201 made, again` for a replay, and `409 in-flight` for
-    /// a refusal of the gate.
+    /// The response in one line: `201 made`, `201 made, again` for a replay, and `409 in-flight`
+    /// for a refusal of the gate.
     pub(crate) fn summary(&self) -> String {
         let problem: Value = serde_json::from_slice(&self.body).unwrap_or_default();
         let kind = problem["type"].as_str().and_then(|it| it.strip_prefix("urn:tenure:"));
@@ -114,7 +114,7 @@ impl Line {
         Ok(Some(request))
     }
 
-    /// The final answer to a request of this method; `None` when there is none.
+    /// The final response to a request of this method; `None` when there is none.
     pub(crate) fn answer(&mut self, method: &str) -> Result<Option<Message>> {
         loop {
             let Some(mut answer) = self.head()? else { return Ok(None) };
@@ -217,10 +217,10 @@ pub(crate) fn ask(address: &str, operation: &str, headers: &str, body: impl AsRe
 
 pub(crate) fn try_ask(address: &str, operation: &str, headers: &str, body: impl AsRef<[u8]>) -> Result<Message> {
     let mut line = Line::of(TcpStream::connect(address)?);
-    // If the request is refused while it is being sent, the answer can still be read.
+    // If the request is refused while it is being sent, the response can still be read.
     let _ = line.send(request(operation, headers, body.as_ref()));
     let method = operation.split(' ').next().unwrap_or_default();
-    line.answer(method)?.ok_or_else(|| Error::other("no answer"))
+    line.answer(method)?.ok_or_else(|| Error::other("no response"))
 }
 
 /// Sends one request with HTTP/2. The response is written out as if it had come with HTTP/1.1.

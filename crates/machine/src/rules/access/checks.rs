@@ -253,7 +253,7 @@ fn owner_of(kind: Kind, name: &[u8]) -> &[u8] {
 }
 
 impl<'a> Caller<'a> {
-    /// Does not count denials, for things that are only left out of an answer.
+    /// Does not count denials, for things that are only left out of a reply.
     pub(crate) fn quietly(self) -> Self {
         self.is_counted.set(true);
         self
@@ -439,7 +439,7 @@ impl<'a> Caller<'a> {
         self.logged_in()?;
         txn.requires.iter().try_for_each(|lock| self.may(Kind::Locks, Verb::Read, Names::One(&lock.name)))?;
         self.lists(&txn.compares, &txn.then, &txn.otherwise)?;
-        // The answer is remembered in the namespace.
+        // The reply is remembered in the namespace.
         if txn.request.is_some() { self.has_right_here() } else { Ok(()) }
     }
 

@@ -10,7 +10,7 @@
 //! that has ended can change nothing, even through a member that does not know yet that it has
 //! ended.
 //!
-//! A repeated request gets its first answer even if the caller has lost the right since, because
+//! A repeated request gets its first reply even if the caller has lost the right since, because
 //! that answer reports what has happened. A denial is not remembered.
 //!
 //! Users and roles are those of etcd, and so are the rules for keys and leases.

@@ -103,7 +103,7 @@ impl Machine {
     }
 
     /// Whether anyone may wait for the owner, or would do so after it began this wait. `false` is
-    /// certain. For an owner of very many locks, the answer is `true`.
+    /// certain. For an owner of very many locks, the reply is `true`.
     fn may_be_waited_for(&self, want: &Acquire) -> bool {
         let held = self.locks.locks_of_owner(&want.items[0].0, &want.owner, want.session);
         let is_wanted = |lock: &ObjectKey| want.items.iter().any(|(key, _)| key == lock);

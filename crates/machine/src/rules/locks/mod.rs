@@ -176,7 +176,7 @@ impl Rule for v1::LockAcquireRequest {
         self.wait_at_most(left_ms);
     }
 
-    /// The answer contains the slot of each permit.
+    /// The reply contains the slot of each permit.
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
         Cost { keys: 10, bytes: (8 << 10) + 4 * u64::from(self.permits) }
     }

@@ -10,7 +10,7 @@ use crate::rules::reads::{Read, View};
 use crate::state::Machine;
 use crate::tables::schema::{Due, Job, JobState, ObjectKey, Queue, READY};
 
-/// How many tenants the answer for one queue contains.
+/// How many tenants the reply for one queue contains.
 const TENANTS_MAX: usize = 100;
 /// A longer payload is left out of lists.
 const LISTED_PAYLOAD_MAX: usize = 1_024;

@@ -27,7 +27,7 @@ const WAIT_MAX_MS: u64 = 20_000;
 const NAME_MAX: usize = 255;
 /// The longest time of a delivery, even with heartbeats.
 const RUN_MAX_MS: u64 = 12 * 3_600_000;
-/// The limit of payload bytes in one answer. The first job may exceed it.
+/// The limit of payload bytes in one reply. The first job may exceed it.
 const ANSWER_BYTES_MAX: usize = 1 << 20;
 /// An upper bound of what a receive reads and returns.
 pub(super) const COST: Cost = Cost { keys: 1_000, bytes: 2 << 20 };
@@ -140,7 +140,7 @@ impl Commit<'_> {
             deadline: Some(self.m.stamp.plus(receive.wait_ms)),
             wanted: Wanted::Receive(Arc::new(waiting)),
         });
-        // The answer comes with the end of the wait.
+        // The reply comes with the end of the wait.
         Ok(v1::ReceiveReply::default())
     }
 

@@ -28,7 +28,7 @@ const RETURN_MAX_MS: u64 = 60_000;
 const PAST_MAX: usize = 32;
 /// The limit in bytes for a stored reason or error.
 const ERROR_BYTES_MAX: usize = 1_024;
-/// The size of an answer for a stale receipt.
+/// The size of a reply for a stale receipt.
 const ERROR_ANSWER_BYTES: u64 = 512;
 /// The limit in bytes for a result and for a progress.
 const RESULT_MAX: usize = 16 << 10;
@@ -85,7 +85,7 @@ impl Rule for v1::AckRequest {
     }
 
     fn cost(&self, _: &Machine, _: NamespaceId) -> Cost {
-        // Each receipt may get an error as its answer.
+        // Each receipt may get an error as its reply.
         let settled = ERROR_ANSWER_BYTES * self.receipts.len() as u64;
         let Cost { keys, bytes } = if self.receive.is_some() { COST } else { Cost { keys: 10, bytes: 0 } };
         Cost { keys, bytes: bytes + settled }
@@ -474,7 +474,7 @@ fn fenced(receipt: &Receipt, job: Option<&Job>, now: LogTime) -> Refusal {
     refusal.fact("name", id).fact("presented", presented)
 }
 
-/// The answer to a call that moved a job. `state` is a position in `JOB_STATES`.
+/// The reply to a call that moved a job. `state` is a position in `JOB_STATES`.
 pub(super) fn moved(state: usize, delay_ms: u64, attempt: u32) -> v1::MoveReply {
     v1::MoveReply { state: JOB_STATES[state].to_owned(), delay_ms, attempt, ..Default::default() }
 }

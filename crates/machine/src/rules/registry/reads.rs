@@ -37,7 +37,7 @@ impl Read for v1::ServiceGetRequest {
             Some(v1::ServiceSummary { index, guarded, guard_percent, .. }) => {
                 v1::ServiceGetReply { index, guarded, guard_percent, instances, ..Default::default() }
             }
-            // The service is unknown, so the answer is as new as the state.
+            // The service is unknown, so the reply is as new as the state.
             None => v1::ServiceGetReply { index: view.machine.revision().0, instances, ..Default::default() },
         })
     }

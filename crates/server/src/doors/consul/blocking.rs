@@ -1,10 +1,10 @@
-//! Blocking queries: a read with `index=N` waits until its answer differs from the one at `N`.
+//! Blocking queries: a read with `index=N` waits until its response differs from the one at `N`.
 //!
 //! The state only knows when something near the question has last changed: the service, not its
-//! passing instances with one tag. So a reader that is woken makes its answer again, and continues
-//! to wait if that is the same. For the time between two waits, the member remembers a digest of
-//! each answer by question and index. If it does not know the digest, the client gets one needless
-//! answer. It never misses a change.
+//! passing instances with one tag. So a reader that is woken makes its response again, and
+//! continues to wait if that is the same. For the time between two waits, the member remembers a
+//! digest of each response by question and index. If it does not know the digest, the client gets
+//! one needless answer. It never misses a change.
 //!
 //! A reader that waits costs a watch of its own keys, and nothing for writes to others.
 
@@ -32,20 +32,20 @@ use crate::limits::apart::{LARGE_BYTES, in_turn};
 
 /// Consul's default.
 const WAIT: Duration = Duration::from_secs(300);
-/// Parameters that do not change the answer.
+/// Parameters that do not change the response.
 const NOT_ASKED: [&str; 9] = ["index", "hash", "wait", "stale", "max_stale", "consistent", "cached", "token", "pretty"];
 
 /// What a question has found in the state.
 pub(super) struct Reading {
-    /// The index for the client. Two readings with the same one have the same answer.
+    /// The index for the client. Two readings with the same one have the same response.
     pub(super) index: u64,
-    /// The answer has not changed after this revision.
+    /// The response has not changed after this revision.
     pub(super) changed: u64,
-    /// Every change of the answer is a change in this span.
+    /// Every change of the response is a change in this span.
     pub(super) topic: Span,
-    /// Roughly the size of the answer.
+    /// Roughly the size of the response.
     pub(super) bytes: usize,
-    /// Makes the answer, away from the driver.
+    /// Makes the response, away from the driver.
     pub(super) render: Box<dyn FnOnce() -> Result<Page, Problem> + Send>,
 }
 
@@ -74,7 +74,7 @@ pub(super) struct Question {
     pub(super) known: u64,
 }
 
-/// A reading with its answer.
+/// A reading with its response.
 struct Found {
     index: u64,
     changed: u64,
@@ -192,7 +192,7 @@ impl Call {
         Ok(Found { index, changed, topic, revision, page: self.render(bytes, render).await? })
     }
 
-    /// Makes an answer of about this size. A large one is made on another thread, if there is
+    /// Makes a response of about this size. A large one is made on another thread, if there is
     /// memory for it.
     pub(super) async fn render(
         &self,
@@ -203,7 +203,7 @@ impl Call {
             return render();
         }
         let _held = self.share.hold(What::Answer, bytes).map_err(Problem::failed)?;
-        Box::pin(in_turn(render)).await.ok_or_else(|| Problem::failed("the answer could not be made"))?
+        Box::pin(in_turn(render)).await.ok_or_else(|| Problem::failed("the response could not be made"))?
     }
 
     /// Identifies the question of this call together with an index.
@@ -213,7 +213,7 @@ impl Call {
     }
 
     fn with_index(&self, index: u64, found: Found, is_stale: bool) -> Response<Body> {
-        // The index of a single key moves only with its answer.
+        // The index of a single key moves only with its response.
         if found.topic.end.is_some() || self.path != "kv/" || found.changed != index {
             self.door.remember(self.asked(index), digest(&found.page));
         }

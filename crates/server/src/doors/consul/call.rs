@@ -123,7 +123,7 @@ impl Call {
 pub(super) const JSON: &str = "application/json";
 pub(super) const TEXT: &str = "text/plain";
 
-/// An answer without its headers.
+/// A response without its headers.
 #[derive(Hash)]
 pub(super) struct Page {
     pub(super) status: StatusCode,

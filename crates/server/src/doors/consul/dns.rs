@@ -160,7 +160,7 @@ async fn exchange(stream: &mut TcpStream, resolver: &Resolver) -> Option<()> {
 }
 
 async fn resolve(resolver: &Resolver, message: Bytes, transport: Transport) -> Option<Bytes> {
-    // Answering an answer could start a loop between two servers.
+    // Answering a response could start a loop between two servers.
     let is_question = message.len() >= HEADER_BYTES && message[2] & 0x80 == 0;
     let mut failure = match is_question.then(|| parse(&message))? {
         Some(question) => match resolver(message.clone(), transport).await {

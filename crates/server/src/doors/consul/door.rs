@@ -21,7 +21,7 @@ use crate::{Config, Context, lock, plain as without_scheme};
 
 /// The release of Consul whose behaviour is followed.
 pub const CONSUL_VERSION: &str = "1.16.3";
-/// Begins the answer of a member without a majority. The request had no effect then.
+/// Begins the response of a member without a majority. The request had no effect then.
 pub const NO_LEADER: &str = "No cluster leader";
 
 /// How often a member renews the session of its node.
@@ -30,7 +30,7 @@ const RENEW_EVERY: Duration = Duration::from_secs(2);
 const LEAVE_AFTER_MS: u64 = 3_600_000;
 /// A request waits for a leader for at most this many election timeouts.
 const ELECTIONS: u32 = 5;
-/// How many answers are remembered at least: see `blocking.rs`.
+/// How many responses are remembered at least: see `blocking.rs`.
 const ANSWERS_KEPT: usize = 1 << 16;
 
 /// Serves clients of Consul.

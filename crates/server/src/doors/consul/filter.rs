@@ -1,6 +1,6 @@
 //! Consul's filter expressions, such as `Service.Meta.zone == eu and "v2" in Service.Tags`.
 //!
-//! A selector names a field of the JSON answer. If it passes through a list, the comparison holds
+//! A selector names a field of the JSON response. If it passes through a list, the comparison holds
 //! if it holds for any element.
 
 use std::iter::Peekable;

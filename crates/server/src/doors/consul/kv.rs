@@ -225,7 +225,7 @@ pub(super) async fn txn(call: &Call) -> Answer {
             call.render(bytes, Box::new(render)).await.map_err(|Problem(status, why)| match only_reads {
                 true => Problem(status, why),
                 false => {
-                    Problem(status, format!("the transaction was committed, but its answer cannot be sent: {why}"))
+                    Problem(status, format!("the transaction was committed, but its response cannot be sent: {why}"))
                 }
             })?
         }
@@ -321,7 +321,7 @@ fn read_key_op(verb: KeyVerb, mut op: Fields) -> Result<Op, Problem> {
         )));
     }
     let (flags, index) = (op.number("Flags")?, Revision(op.number("Index")?));
-    // These fail like any other operation, so that the answer names their index.
+    // These fail like any other operation, so that the response names their index.
     let base = if key.is_empty() { Ok(KeyOp::new(verb, "")) } else { key_op(verb, &key) };
     Ok(match (base, session(&op.text("Session")?)) {
         (Ok(base), Ok(session)) => Op::Key(KeyOp { value: value.into(), flags, index, session, ..base }),

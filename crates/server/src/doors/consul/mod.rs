@@ -2,9 +2,10 @@
 //!
 //! What a client can rely on:
 //!
-//! - Reads are linearizable unless they ask for `stale`. Even then, an answer is never older than
+//! - Reads are linearizable unless they ask for `stale`. Even then, a response is never older than
 //!   the index in its question.
-//! - A wait ends when the answer to its own question changes, and for nothing else: `blocking.rs`.
+//! - A wait ends when the response to its own question changes, and for nothing else:
+//!   `blocking.rs`.
 //! - A request waits for an election. What fails then gets status 500, because Go's `Lock` retries
 //!   after no other.
 //!

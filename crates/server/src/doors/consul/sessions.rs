@@ -102,7 +102,7 @@ pub(super) async fn destroy_endless(call: &Call) -> Answer {
     let node = call.params.get("node").ok_or_else(|| Problem::bad("Missing session: add its id, or ?node=NAME"))?;
     let reply = call.write(Op::SessionsDestroy { node: node.into() }).await?;
     let Reply::Done(rows) = reply else { unreachable!("ending sessions has no condition") };
-    let [Row::Count(ended)] = rows[..] else { unreachable!("the answer is a count") };
+    let [Row::Count(ended)] = rows[..] else { unreachable!("the response is a count") };
     call.reply(&json!(ended))
 }
 
@@ -165,7 +165,7 @@ pub(super) async fn fire(call: &Call) -> Answer {
         return Err(Problem::bad("Cannot provide tag filter without service filter"));
     }
     let Reply::Done(rows) = call.write(Op::Fire(event)).await? else { unreachable!("an event has no condition") };
-    let [Row::Event(event)] = &rows[..] else { unreachable!("the answer is the event") };
+    let [Row::Event(event)] = &rows[..] else { unreachable!("the response is the event") };
     call.reply(&shown_event(event))
 }
 

@@ -1,4 +1,4 @@
-//! Encodes the answers of the most frequent etcd calls directly from records.
+//! Encodes the responses of the most frequent etcd calls directly from records.
 //!
 //! This avoids message structs and copies of keys and values. The bytes decode to the messages of
 //! `etcdserverpb`, and the headers have the same fields as in etcd 3.7.
@@ -65,7 +65,7 @@ pub(crate) fn put_message_head(out: &mut BytesMut, field: u8, len: usize) {
     put_varint(out, len as u64);
 }
 
-/// Writes the whole header, field 1 of every answer.
+/// Writes the whole header, field 1 of every response.
 pub(crate) fn put_header(out: &mut BytesMut, identity: &Identity, revision: u64) {
     let (cluster, member, term) = (identity.cluster(), identity.member(), identity.term());
     put_message_head(out, 1, number_len(cluster) + number_len(member) + number_len(revision) + number_len(term));
@@ -75,7 +75,7 @@ pub(crate) fn put_header(out: &mut BytesMut, identity: &Identity, revision: u64)
     put_number(out, 4, term);
 }
 
-/// Writes a header inside the answer of a transaction, which only has a revision.
+/// Writes a header inside the response of a transaction, which only has a revision.
 fn put_inner_header(out: &mut BytesMut, revision: u64) {
     put_message_head(out, 1, number_len(revision));
     put_number(out, 3, revision);
@@ -180,7 +180,7 @@ pub(super) fn put_range_end(out: &mut BytesMut, more: bool, count: u64) {
     put_number(out, 4, count);
 }
 
-/// The approximate size of the answer.
+/// The approximate size of the response.
 pub(crate) fn range_capacity(reply: &RangeReply) -> usize {
     64 + records_capacity(&reply.records)
 }
@@ -227,7 +227,7 @@ fn delete_body(out: &mut BytesMut, deleted: u64, prev: &[Record]) {
     }
 }
 
-/// The approximate size of the records in an answer.
+/// The approximate size of the records in a response.
 pub(crate) fn txn_capacity(reply: &TxnReply) -> usize {
     let of_one = |result: &OpReply| match result {
         OpReply::Range(range) => records_capacity(&range.records),
@@ -287,7 +287,7 @@ fn txn_body(out: &mut BytesMut, reply: &TxnReply, request: &pb::TxnRequest, walk
     }
 }
 
-/// Writes the answer of one operation, and returns its field number in `ResponseOp`.
+/// Writes the response of one operation, and returns its field number in `ResponseOp`.
 fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, walk: &mut Walk) -> u8 {
     match (result, op) {
         (OpReply::Put { prev }, _) => {
@@ -322,7 +322,7 @@ fn op_body(out: &mut BytesMut, result: &OpReply, op: &Request, walk: &mut Walk) 
     }
 }
 
-/// The answer to a keep-alive.
+/// The response to a keep-alive.
 pub(crate) fn keep_alive(identity: &Identity, revision: Revision, id: i64, ttl: i64) -> BytesMut {
     let mut out = BytesMut::with_capacity(48);
     put_header(&mut out, identity, revision.0);

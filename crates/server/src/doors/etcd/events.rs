@@ -1,6 +1,6 @@
 //! Encodes the events of watches.
 //!
-//! An answer starts with its length and the id of the watcher. The rest, a [`Tail`], is the same
+//! A response starts with its length and the id of the watcher. The rest, a [`Tail`], is the same
 //! for all watchers that get the same changes. Long values are not copied: see `limits/shared.rs`.
 
 use std::sync::Arc;
@@ -21,7 +21,7 @@ const SHARED_BYTES: usize = 16 << 10;
 const FRAGMENT: u8 = 7;
 const EVENTS: u8 = 11;
 
-/// An answer without its watch id. Clones share the bytes.
+/// A response without its watch id. Clones share the bytes.
 #[derive(Clone, Debug)]
 pub(super) struct Tail {
     pub(super) parts: Arc<[Bytes]>,

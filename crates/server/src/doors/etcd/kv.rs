@@ -57,7 +57,7 @@ async fn range(context: Context, call: Call, message: Bytes) -> Result<Answer, S
     Ok(encode::range(&context.identity, revision, &reply, fields, capacity).into())
 }
 
-/// Answers a range piece by piece. If the connection has too many unread answers, this drops the
+/// Answers a range piece by piece. If the connection has too many unread responses, this drops the
 /// records, waits for its turn, and reads the range again.
 async fn long_range(
     context: Context,
@@ -181,7 +181,7 @@ fn unexpected() -> Status {
     Status::internal("the state machine returned a reply of the wrong kind")
 }
 
-/// Sends the answer of Range in chunks. The header, `count` and `more` are in the last one.
+/// Sends the response of Range in chunks. The header, `count` and `more` are in the last one.
 async fn range_stream(context: Context, mut incoming: Incoming, outgoing: Outgoing) -> Result<(), Status> {
     let Some(message) = incoming.next().await else { return Ok(()) };
     let request: pb::RangeRequest = decode(message?)?;

@@ -1,6 +1,6 @@
 //! Encodes answers with long lists of records piece by piece, while the caller reads them.
 //!
-//! A gRPC message starts with its length, so all records must be known first. The answer keeps a
+//! A gRPC message starts with its length, so all records must be known first. The response keeps a
 //! list of references to the records in the state, and computes the exact length from it. The
 //! account counts this list, and the records that only the list keeps in memory because the state
 //! has dropped them.
@@ -22,7 +22,7 @@ use crate::limits::account::{Held, Share, Spent, What};
 use crate::limits::apart::{in_turn, throw_away};
 use crate::limits::unread::Turn;
 
-/// Smaller answers are encoded at once.
+/// Smaller responses are encoded at once.
 pub(crate) const LONG_BYTES: usize = 64 << 10;
 const PIECE_BYTES: usize = 64 << 10;
 /// The maximum part of a value in a piece of JSON. Its base64 has the length of a piece and no
@@ -93,14 +93,14 @@ pub(crate) async fn made(
     make: impl FnOnce() -> Result<LongList, Spent> + Send + 'static,
 ) -> Result<Answer, Status> {
     let answer = match records > MANY_RECORDS {
-        true => in_turn(make).await.ok_or_else(|| Status::internal("the answer could not be made"))?,
+        true => in_turn(make).await.ok_or_else(|| Status::internal("the response could not be made"))?,
         false => make(),
     };
     Ok(Answer::Long(Box::new(answer?)))
 }
 
 impl LongList {
-    /// The answer to a range. `dropped_before` is the value of [`Identity::dropped`] before the
+    /// The response to a range. `dropped_before` is the value of [`Identity::dropped`] before the
     /// range was read.
     pub(crate) fn range(
         identity: &Arc<Identity>,
@@ -116,7 +116,7 @@ impl LongList {
         Self::new(identity, rest.freeze(), (KVS, fields), reply.records, dropped_before, Kept::Turn(turn))
     }
 
-    /// The answer to a deletion with `prev_kv`.
+    /// The response to a deletion with `prev_kv`.
     pub(crate) fn delete(
         identity: &Arc<Identity>,
         share: &Arc<Share>,

@@ -103,7 +103,7 @@ async fn alarm(context: Context, request: pb::AlarmRequest) -> Result<pb::AlarmR
     Ok(pb::AlarmResponse { header: Some(context.identity.header(revision)), alarms })
 }
 
-/// There is nothing to defragment. Like in etcd, the answer has no header.
+/// There is nothing to defragment. Like in etcd, the response has no header.
 async fn defragment(_: Context, _: pb::DefragmentRequest) -> Result<pb::DefragmentResponse, Status> {
     Ok(pb::DefragmentResponse { header: None })
 }

@@ -89,7 +89,7 @@ where
     });
 }
 
-/// Mounts a call that decodes its request and encodes its answer as messages.
+/// Mounts a call that decodes its request and encodes its response as messages.
 pub(crate) fn unary<Q, A, F, R>(router: &mut Router, context: &Context, path: &'static str, method: F)
 where
     Q: Message + Default + 'static,

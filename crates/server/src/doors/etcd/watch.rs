@@ -466,7 +466,7 @@ impl Stream {
                             continue;
                         }
                     }
-                    // The answers to earlier requests come first.
+                    // The responses to earlier requests come first.
                     Err(_) if !begun.is_empty() => self.requests.push_front(RequestUnion::CreateRequest(create)),
                     Err(why) => {
                         self.refuse(&why);
@@ -548,7 +548,7 @@ impl Stream {
         Ok(())
     }
 
-    /// Answers a client that asks how far the stream is. There is an answer only if all watchers
+    /// Answers a client that asks how far the stream is. There is a response only if all watchers
     /// are live and none starts in the future.
     async fn progress(&mut self) -> Result<(), Status> {
         let revision = self.catch_up().await?;

@@ -1,7 +1,7 @@
 //! gRPC on top of `h2`: five bytes before each message, and the status in a trailer.
 //!
-//! The answer of a unary call is queued as a whole (head, message and trailer) before the
-//! connection writes it, so it takes one system call. A call that fails without an answer is a
+//! The response of a unary call is queued as a whole (head, message and trailer) before the
+//! connection writes it, so it takes one system call. A call that fails without a response is a
 //! single frame, "trailers only".
 
 use std::collections::VecDeque;
@@ -167,7 +167,7 @@ async fn unary(
     let mut answer = std::pin::pin!(answer);
     let mut timer: Option<Pin<Box<Sleep>>> = deadline.map(|deadline| Box::pin(tokio::time::sleep_until(deadline)));
     let answer = std::future::poll_fn(|cx| {
-        // The answer first: a check for a reset takes a lock, which an answer that is ready does
+        // The response first: a check for a reset takes a lock, which a response that is ready does
         // not need.
         if let Poll::Ready(answer) = answer.as_mut().poll(cx) {
             return Poll::Ready(Some(answer));
@@ -186,7 +186,7 @@ async fn unary(
             reply(respond, message, share);
             Code::Ok
         }
-        // Boxed, so that the future of a call with a small answer stays small.
+        // Boxed, so that the future of a call with a small response stays small.
         Some(Ok(answer)) => Box::pin(reply_as_read(app, respond, answer, share)).await,
         Some(Err(status)) => {
             refuse(respond, &status);
@@ -228,7 +228,7 @@ fn success() -> HeaderMap {
     trailers
 }
 
-/// Sends an answer as fast as its caller reads.
+/// Sends a response as fast as its caller reads.
 async fn reply_as_read(app: &App, respond: &mut SendResponse<Payload>, answer: Answer, share: Arc<Share>) -> Code {
     if answer.len() > u32::MAX as usize {
         let text = format!("grpc: trying to send message larger than max ({} vs. {})", answer.len(), u32::MAX);

@@ -32,7 +32,7 @@ use crate::front::{Peer, Usage};
 use crate::limits::account::{Held, SMALL, Share, Spent, What};
 use crate::metrics::Counter;
 
-/// How much `h2` buffers of one answer beyond the client's window.
+/// How much `h2` buffers of one response beyond the client's window.
 const SEND_BUFFER_BYTES_MAX: usize = 256 << 10;
 
 /// Calls that arrived and were reset in one read. Beyond this, `h2` ends the connection. With its
@@ -184,7 +184,7 @@ impl<F: Future<Output = ()>> Connection<F> {
         });
         let run = std::pin::pin!(tokio::task::unconstrained(run));
         if run.poll(cx) == Poll::Ready(ENDED_MAX) {
-            // There may be more. Send the answers of these first.
+            // There may be more. Send the responses of these first.
             cx.waker().wake_by_ref();
         }
     }
@@ -223,9 +223,9 @@ impl<F: Future<Output = ()>> Connection<F> {
         }
     }
 
-    /// Small answers are passed to `h2` whole, so that their calls do not wait. If they stay there
-    /// although the socket accepts data, the client makes no room for them, and the connection
-    /// ends.
+    /// Small responses are passed to `h2` whole, so that their calls do not wait. If they stay
+    /// there although the socket accepts data, the client makes no room for them, and the
+    /// connection ends.
     fn watch_unread(&mut self, cx: &mut Context<'_>) {
         let unread = &self.peer.share.unread;
         let until = || Instant::now() + self.app.config.unread_timeout;
@@ -240,7 +240,7 @@ impl<F: Future<Output = ()>> Connection<F> {
                 cx.waker().wake_by_ref();
                 return;
             }
-            tracing::debug!(peer = %self.peer.address, "a connection ends: its peer did not read the answers");
+            tracing::debug!(peer = %self.peer.address, "a connection ends: its peer did not read the responses");
             self.app.figures.unread_connections.add(1);
             self.h2.abrupt_shutdown(Reason::ENHANCE_YOUR_CALM);
             cx.waker().wake_by_ref();
@@ -326,7 +326,7 @@ impl KeepAlive {
     }
 
     /// Ready when the client is considered dead. Any byte from it is a sign of life, not only the
-    /// answer to the ping.
+    /// response to the ping.
     fn poll(&mut self, cx: &mut Context<'_>, h2: &mut h2::server::Connection<Socket, Payload>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
@@ -347,7 +347,7 @@ impl KeepAlive {
             self.pings = h2.ping_pong();
         }
         let Some(pings) = &mut self.pings else { return false };
-        // The answer to the last ping must be taken before the next ping can be sent.
+        // The response to the last ping must be taken before the next ping can be sent.
         let _ = pings.poll_pong(cx);
         // `h2` does not wake the task for its first ping, so another round has to send it.
         cx.waker().wake_by_ref();
@@ -382,7 +382,7 @@ async fn http(app: Arc<App>, peer: Peer, request: Request<RecvStream>, mut respo
     };
     let (head, body) = response.into_parts();
     let is_empty = body.is_end_stream();
-    // An error here or below means that the stream is gone, so no answer is possible.
+    // An error here or below means that the stream is gone, so no response is possible.
     let Ok(mut send) = respond.send_response(Response::from_parts(head, ()), is_empty) else { return };
     if is_empty {
         return;
@@ -392,7 +392,7 @@ async fn http(app: Arc<App>, peer: Peer, request: Request<RecvStream>, mut respo
     let sent = tokio::select! {
         biased;
         sent = send_body(&mut outlet, body) => sent,
-        // An endless answer must not hold up the stop.
+        // An endless response must not hold up the stop.
         () = bell.wait(&app.stop) => Err(Unsent::Gone),
     };
     if let Err(why) = sent {

@@ -9,7 +9,7 @@
 //!   dropped.
 //! - When the server stops, unary calls may finish within the grace period, and streams end with
 //!   `Unavailable`.
-//! - A large answer is sent as fast as its caller reads. A caller that does not read at all loses
+//! - A large response is sent as fast as its caller reads. A caller that does not read at all loses
 //!   its stream (`send.rs`).
 //!
 //! `h2` handles the frames of HTTP/2, and `hyper` handles HTTP/1.1. gRPC needs little beyond that:
@@ -193,7 +193,8 @@ impl Protocol for App {
     }
 }
 
-/// Methods of etcd with one request and many answers. The router only knows that they are streams.
+/// Methods of etcd with one request and many responses. The router only knows that they are
+/// streams.
 const SERVER_STREAMS: [&str; 3] = ["Snapshot", "RangeStream", "Observe"];
 
 /// Counters of all connections.
@@ -249,7 +250,7 @@ impl App {
         })
     }
 
-    /// Counts an answer that was not sent completely, and returns the reason for the reset.
+    /// Counts a response that was not sent completely, and returns the reason for the reset.
     fn give_up(&self, why: &Unsent) -> h2::Reason {
         if let Unsent::Gone = why {
             return h2::Reason::CANCEL;
@@ -279,7 +280,7 @@ impl App {
         let help = "Open client connections.";
         out.gauge("tenure_client_connections", help, &[], self.connections.get() as f64);
         self.account.metrics(&mut out);
-        let help = "Streams and connections ended because the caller did not read the answers.";
+        let help = "Streams and connections ended because the caller did not read the responses.";
         for (what, count) in [("stream", &figures.unread_streams), ("connection", &figures.unread_connections)] {
             out.counter("tenure_unread_ended_total", help, &[("what", what)], count.get() as f64);
         }

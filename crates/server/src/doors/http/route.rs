@@ -74,7 +74,7 @@ where
     })
 }
 
-/// Answers a request that is not one of our own gRPC calls. A large answer is counted in the
+/// Answers a request that is not one of our own gRPC calls. A large response is counted in the
 /// account until its last byte was sent.
 pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Peer) -> Response<Body> {
     let (share, is_head, is_read) = (peer.share.clone(), request.method() == Method::HEAD, request.method().is_safe());
@@ -116,7 +116,7 @@ pub(super) async fn answer(app: &Arc<App>, mut request: Request<Body>, peer: Pee
     }
 }
 
-/// The answer to a HEAD request: that of GET, without its body.
+/// The response to a HEAD request: that of GET, without its body.
 fn without_body(response: Response<Body>) -> Response<Body> {
     let (mut head, body) = response.into_parts();
     if let Some(len) = body.size_hint().exact() {
@@ -125,7 +125,7 @@ fn without_body(response: Response<Body>) -> Response<Body> {
     Response::from_parts(head, full(""))
 }
 
-/// The data of an answer, and its reservation in the account.
+/// The data of a response, and its reservation in the account.
 struct Kept {
     data: Bytes,
     _held: Held,

@@ -1,7 +1,7 @@
 //! Sends answers over HTTP/2 as fast as callers read them, and ends the streams of callers that do
 //! not read.
 //!
-//! Except for small answers, `h2` gets only what the caller has room for. A caller that makes no
+//! Except for small responses, `h2` gets only what the caller has room for. A caller that makes no
 //! room for [`FrontConfig::unread_timeout`](crate::front::FrontConfig) loses its stream. If it
 //! reads other streams of the same connection, it has four times as long, because they share the
 //! window of the connection.
@@ -24,7 +24,7 @@ use crate::limits::account::{Share, Spent, What};
 /// How often a caller that does not read is checked before its time is over.
 const CHECKS: u32 = 8;
 
-/// Why an answer was not sent completely.
+/// Why a response was not sent completely.
 #[derive(Debug)]
 pub(super) enum Unsent {
     /// The caller has gone.
@@ -39,7 +39,7 @@ impl std::fmt::Display for Unsent {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Gone => f.write_str("the caller has gone"),
-            Self::Unread => f.write_str("the caller did not read the answer"),
+            Self::Unread => f.write_str("the caller did not read the response"),
             Self::Spent(spent) => write!(f, "{spent}"),
         }
     }
@@ -111,7 +111,7 @@ impl Patience {
     }
 }
 
-/// Sends an answer on a stream.
+/// Sends a response on a stream.
 pub(super) struct Outlet<'s> {
     pub(super) send: &'s mut SendStream<Payload>,
     pub(super) share: &'s Arc<Share>,

@@ -6,7 +6,7 @@
 //!   empty. Messages, `optional` fields and members of a `oneof` are only written if they are set.
 //! - If a field exists as a string and as bytes (`value` and `value_bytes`), exactly one of them is
 //!   written: the bytes if they are not UTF-8.
-//! - An `Error` inside an answer has the same form as the body of an error.
+//! - An `Error` inside a response has the same form as the body of an error.
 //! - The order of fields may change.
 //!
 //! etcd's messages are written without the fields that are 0, `false` or empty.
@@ -40,7 +40,7 @@ pub fn to_value(shape: &Shape, message: &[u8]) -> Option<serde_json::Value> {
     serde_json::from_slice(&write(shape, message)?).ok()
 }
 
-/// True if every answer has this field.
+/// True if every response has this field.
 pub(crate) fn is_always_written(field: &FieldDescriptor) -> bool {
     !field.supports_presence() && shape::twin(field).is_none()
 }

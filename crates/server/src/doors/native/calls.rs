@@ -1,5 +1,5 @@
 //! Mounts the calls that go to the log as the message that the caller sent, and whose reply is the
-//! answer: see `tenure_machine::Call`. This module only handles what all of them have in common.
+//! response: see `tenure_machine::Call`. This module only handles what all of them have in common.
 
 use std::net::IpAddr;
 

@@ -6,12 +6,12 @@
 //! log. The call then carries the number of the schema (`Asked::added`), and the state machine
 //! refuses it if the schema has changed meanwhile. A check ends within a fraction of a second, and
 //! a schema cannot refer to anything outside of itself. The retry of a successful call gets its
-//! first answer, even if the check would fail now.
+//! first response, even if the check would fail now.
 //!
 //! # Watches
 //!
 //! A watch sends the whole version that applies to an instance, each time it changes. No change is
-//! lost when the client reconnects. If there are several changes between two answers, it may send
+//! lost when the client reconnects. If there are several changes between two responses, it may send
 //! only the newest.
 
 use std::collections::BTreeMap;
@@ -262,7 +262,7 @@ async fn watch(context: Context, _: Stream, mut incoming: Incoming, outgoing: Ou
     }
 }
 
-/// The size of the contents that an answer may have.
+/// The size of the contents that a response may have.
 fn content_bytes(config: &Config) -> usize {
     let candidate = config.candidate.as_ref().map(|candidate| &candidate.version);
     config.current.iter().chain(candidate).map(|version| version.content.len()).sum()
@@ -301,7 +301,7 @@ impl<'a> Watcher<'a> {
     fn parse_resume(resume: &str) -> Result<Option<Revision>, Refused> {
         let resume = Some(resume).filter(|resume| !resume.is_empty());
         let number = resume.map(|resume| resume.parse().ok().filter(|&revision: &u64| revision < u64::MAX));
-        let wrong = || refuse("resume", "this is not the `resume` of an answer: send it back unchanged");
+        let wrong = || refuse("resume", "this is not the `resume` of a response: send it back unchanged");
         number.map(|number| number.map(Revision).ok_or_else(wrong)).transpose()
     }
 
@@ -428,7 +428,7 @@ impl<'a> Watcher<'a> {
         self.put_made(reply, None).await
     }
 
-    /// `room` is the memory that was reserved before a large answer was made.
+    /// `room` is the memory that was reserved before a large response was made.
     async fn put_made(&mut self, mut reply: v1::ConfigWatchReply, room: Option<Held>) -> Result<(), Status> {
         mark(&self.context.handle, &mut reply.resume);
         self.gathered.put(reply, room).await.map_err(Status::from)

@@ -1,7 +1,7 @@
 //! Native keys: get, put, delete, and ranges in pages.
 //!
-//! If an expectation (`expect`) fails, the answer is CONFLICT with the current record, read in the
-//! same step.
+//! If an expectation (`expect`) fails, the response is CONFLICT with the current record, read in
+//! the same step.
 
 use bytes::Bytes;
 use tenure_machine::{
@@ -220,7 +220,7 @@ fn prefix_span(namespace: NamespaceId, prefix: &[u8]) -> Span {
     Span { start: first(namespace, prefix), end: Some(end) }
 }
 
-/// What the answer to a page needs from its request.
+/// What the response to a page needs from its request.
 pub(crate) struct Page {
     /// The number of keys in earlier pages.
     delivered: u64,
@@ -363,7 +363,7 @@ pub(super) fn range_step(namespace: NamespaceId, request: &v1::RangeRequest) -> 
     Ok(Op::Range(range))
 }
 
-/// The answer to a range in a transaction.
+/// The response to a range in a transaction.
 pub(super) fn range_reply(range: &RangeReply) -> v1::RangeReply {
     let records: Vec<_> = range.records.iter().map(|found| shown(found, range.keys_only)).collect();
     let next = match range.records.last() {

@@ -1,7 +1,7 @@
 //! The native API, `tenure.v1`: reads requests and writes answers. The state machine decides.
 //!
-//! One function turns a request into a [`Plan`], and another turns the result into the answer. Both
-//! are shared by single calls and the pipeline, so a call means the same in either.
+//! One function turns a request into a [`Plan`], and another turns the result into the response.
+//! Both are shared by single calls and the pipeline, so a call means the same in either.
 //!
 //! A request that contradicts itself is refused as INVALID, and the error names the field. Ids that
 //! the server generates are derived from the request id, if there is one, so that a retry sends the
@@ -57,16 +57,16 @@ pub(crate) type PendingPlan = Pin<Box<dyn Future<Output = Result<Plan, Refused>>
 /// How to make the message for the caller from an [`Outcome`]. Rare contents are boxed to keep this
 /// small: a pipeline holds one for each open request.
 pub(crate) enum Finish {
-    /// The reply of the state machine is the answer.
+    /// The reply of the state machine is the response.
     Change(Aside),
     Get(Box<[u8]>),
     Range(Box<kv::Page>),
     SessionRenew(Box<[u64]>),
-    /// The answer has a part for each operation.
+    /// The response has a part for each operation.
     Txn(Box<txns::Steps>),
 }
 
-/// What the server must remember about a call until the answer arrives.
+/// What the server must remember about a call until the response arrives.
 pub(crate) enum Aside {
     Nothing,
     /// The session that the call creates for itself. It is ended if the call waits without success.
@@ -81,7 +81,7 @@ pub(crate) enum Aside {
 }
 
 impl Aside {
-    /// Adds the ticks to the answer.
+    /// Adds the ticks to the response.
     fn complete(self, mut answer: Answer) -> Answer {
         if let (Self::Ticks(ticks), Answer::SchedulePut(reply)) = (self, &mut answer) {
             reply.next_unix_ms = ticks.into();
@@ -285,12 +285,12 @@ pub(crate) async fn run(context: &Context, plan: Plan) -> Result<Bytes, Status> 
     complete(context, finish, outcome, stale).await.map_err(refusal)
 }
 
-/// Set for a stale read, whose answer says how old it may be.
+/// Set for a stale read, whose response says how old it may be.
 fn contact_of(context: &Context, request: &Request) -> Option<Contact> {
     matches!(request, Request::Read(_, true)).then(|| context.identity.contact())
 }
 
-/// Makes the answer. A large one is made on a thread of its own.
+/// Makes the response. A large one is made on a thread of its own.
 pub(crate) async fn complete(
     context: &Context,
     finish: Finish,
@@ -359,7 +359,9 @@ impl Finish {
                 // A retry under this id would get the same error for ten minutes, even if the lock
                 // is free by then.
                 if header.replayed && error.retryable {
-                    error.message.push_str("; this is the first answer to this request id: use a new id to try again");
+                    error
+                        .message
+                        .push_str("; this is the first response to this request id: use a new id to try again");
                 }
                 return Err(error);
             }
@@ -428,7 +430,7 @@ impl Finish {
 }
 
 /// The reply does not fit the request. This is a bug in the server; to the caller it looks like a
-/// lost answer.
+/// lost response.
 fn mixed_up() -> Refused {
     tracing::error!("the state machine returned a reply of the wrong kind");
     Box::new(refusals::native_failure(&Failure::Unknown, Kind::Change))
@@ -443,7 +445,7 @@ fn encoded(reply: &impl tenure_wire::Plain) -> Bytes {
     reply.to_bytes().into()
 }
 
-/// The header of an answer: who answered, and at which revision.
+/// The header of a response: who answered, and at which revision.
 pub(crate) fn header(identity: &Identity, revision: Revision) -> v1::Header {
     v1::Header {
         revision: revision.0,

@@ -1,8 +1,9 @@
 //! Services: the parts that need a stream, a wait or the address of the caller. The state machine
 //! does the rest.
 //!
-//! A watch starts with all instances, unless the caller has them already. Each later answer brings
-//! the caller to the state at one revision. It may skip intermediate states, but not the newest.
+//! A watch starts with all instances, unless the caller has them already. Each later response
+//! brings the caller to the state at one revision. It may skip intermediate states, but not the
+//! newest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -135,11 +136,11 @@ struct Watched {
     services: Subscription,
     /// Follows the instances.
     changes: Subscription,
-    /// Memory for the instances and for an answer with all of them.
+    /// Memory for the instances and for a response with all of them.
     held: Held,
 }
 
-/// The memory for an instance: here, in an answer, and in the encoded answer.
+/// The memory for an instance: here, in a response, and in the encoded response.
 fn instance_bytes(instance: &Instance) -> usize {
     3 * (512 + instance.spec.encoded_len() + instance.why.len())
 }
@@ -248,7 +249,7 @@ impl Watched {
         }
     }
 
-    /// The answer for these instances, and for all that the guard starts or stops keeping.
+    /// The response for these instances, and for all that the guard starts or stops keeping.
     fn answer(&mut self, mut changed: BTreeSet<String>) -> v1::ServiceWatchReply {
         self.guarded = self.service.as_ref().is_some_and(|service| service.guarded.is_some());
         for (id, instance) in &self.instances {

@@ -8,7 +8,7 @@ use super::{Refused, refuse};
 use crate::clock::unix_ms;
 use crate::duties::calendar::Calendar;
 
-/// The number of next ticks in the answer for a single schedule.
+/// The number of next ticks in the response for a single schedule.
 const TICKS: usize = 5;
 
 /// The next ticks of a new schedule. Refuses an invalid calendar and one without ticks.
@@ -17,7 +17,7 @@ pub(super) fn ticks_of(put: &v1::SchedulePutRequest) -> Result<Box<[u64]>, Refus
     Ok(calendar.ticks_after(unix_ms(), TICKS).into())
 }
 
-/// Adds the next ticks to the schedules of an answer.
+/// Adds the next ticks to the schedules of a response.
 pub(super) fn with_next(mut found: Found) -> Found {
     match &mut found {
         Found::ScheduleGet(reply) => reply.schedule.iter_mut().for_each(|it| fill(it, TICKS)),

@@ -2,7 +2,7 @@
 //!
 //! A renewal is answered after a read-index round that began after it, so a member that no longer
 //! leads cannot confirm one. If the session has ended, or its id belongs to a newer session, the
-//! answer is SESSION_EXPIRED.
+//! response is SESSION_EXPIRED.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,7 +45,7 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     super::stream(router, context, "/tenure.v1.Sessions/KeepAlive", keep_alive);
 }
 
-/// Mounts a call whose answer is a message of its own.
+/// Mounts a call whose response is a message of its own.
 pub(crate) fn native_unary<Q, A, F, R>(router: &mut Routes<'_>, context: &Context, path: &'static str, method: F)
 where
     Q: Method + 'static,
@@ -208,7 +208,7 @@ async fn keep_alive(context: Context, _: Call, mut incoming: Incoming, outgoing:
     while let Some(message) = incoming.next().await {
         let request = decoded(&context, message?).map_err(refusal)?;
         let (sessions, ids) = named(&context, &request).map_err(refusal)?;
-        // The answer reports sessions that have ended. An error would end the stream, and with it
+        // The response reports sessions that have ended. An error would end the stream, and with it
         // the renewals of other sessions.
         let answer = renewed(&context, &ids, context.renew(sessions).await).map_err(refusal)?;
         outgoing.send(answer.encode_to_vec().into()).await.map_err(|_| crate::doors::etcd::kv::cancelled())?;

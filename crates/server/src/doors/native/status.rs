@@ -14,7 +14,7 @@ use crate::call::{Call, Closed, Incoming, Outgoing, Status};
 use crate::core::handle::View;
 use crate::core::majority;
 
-/// A stream sends an answer after this time even if nothing has changed.
+/// A stream sends a response after this time even if nothing has changed.
 const QUIET: Duration = Duration::from_secs(5);
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {

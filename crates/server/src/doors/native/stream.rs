@@ -1,12 +1,12 @@
 //! The pipeline: one stream with many requests in flight, several to a message.
 //!
 //! All requests that one read of the stream delivers go to the driver as one message, and the
-//! answers of one round of the driver go back as one message. Answers may come in any order. A
+//! responses of one round of the driver go back as one message. Answers may come in any order. A
 //! refused request gets its own error and does not affect the others.
 //!
 //! Limits:
 //! - A stream has at most `OPEN_MAX` open requests. At the limit the server stops reading. A large
-//!   request counts as several, and so does one whose answer may be large.
+//!   request counts as several, and so does one whose response may be large.
 //! - Requests that may wait for other clients are counted separately, up to `WAITS_MAX`. Further
 //!   ones are refused.
 //! - The memory of open requests is in the account, and nothing is read while answers are unread.
@@ -49,7 +49,7 @@ use crate::lock;
 const OPEN_MAX: usize = 4_096;
 /// Open requests that may wait: for locks, jobs, an attempt or a pool.
 const WAITS_MAX: usize = 10_000;
-/// This many keys in an answer count as one more request.
+/// This many keys in a response count as one more request.
 const KEYS_PER_PLACE: usize = 256;
 /// This many bytes of a request count as one more request.
 const BYTES_PER_PLACE: usize = 4 << 10;
@@ -69,11 +69,11 @@ pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
     });
 }
 
-/// What is needed for the answer to an open request.
+/// What is needed for the response to an open request.
 struct OpenRequest {
     id: u64,
     finish: Finish,
-    /// Set for a stale read, whose answer says how old it may be.
+    /// Set for a stale read, whose response says how old it may be.
     stale: Option<Contact>,
     waits: bool,
     /// How many requests it counts as.
@@ -82,7 +82,7 @@ struct OpenRequest {
     bytes: usize,
 }
 
-/// Counts the requests whose answers have not been sent, for the reading and the writing half.
+/// Counts the requests whose responses have not been sent, for the reading and the writing half.
 struct Open {
     /// By their tags in the line.
     sent: Mutex<Slab<OpenRequest>>,
@@ -207,7 +207,7 @@ struct Pipeline {
 }
 
 impl Pipeline {
-    /// Reads requests until the client has closed its side and has its answers.
+    /// Reads requests until the client has closed its side and has its responses.
     async fn read(&self, mut incoming: Incoming) -> Result<(), Status> {
         while let Some(message) = incoming.next().await {
             let mut gathered = Gathered::default();
@@ -219,7 +219,7 @@ impl Pipeline {
             }
             self.begin_all(gathered).await?;
         }
-        // Requests that may wait get no answer any more.
+        // Requests that may wait get no response any more.
         while self.open.requests.load(Ordering::Relaxed) > 0 {
             self.open.room.notified().await;
         }
@@ -290,7 +290,7 @@ impl Pipeline {
         }
     }
 
-    /// Sends the answers of the driver to the client.
+    /// Sends the responses of the driver to the client.
     async fn send_answers(&self, mut receiver: Receiver) -> Result<(), Status> {
         let mut interruption = Interruption::of(&self.context.handle);
         loop {
@@ -303,7 +303,7 @@ impl Pipeline {
     }
 }
 
-/// Sends the answers of one round of the driver, in as few messages as their size allows.
+/// Sends the responses of one round of the driver, in as few messages as their size allows.
 async fn answer(context: &Context, open: &Open, receiver: &mut Receiver, outgoing: &Outgoing) -> Result<(), Status> {
     let (mut replies, mut answered) = (Replies::new(), [0; 2]);
     while let Some((tag, item)) = receiver.try_next() {
@@ -440,7 +440,7 @@ fn begin(context: &Context, open: &Open, id: u64, bytes: usize, plan: Plan) -> R
     Ok((tag as Tag, request))
 }
 
-/// How many requests one counts as, by the possible size of its answer.
+/// How many requests one counts as, by the possible size of its response.
 fn places(request: &Request) -> usize {
     let returns_many = |op: &Op| match op {
         Op::Range(range) => range.span.end.is_some(),

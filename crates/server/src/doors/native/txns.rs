@@ -1,11 +1,11 @@
 //! Native transactions over all primitives.
 //!
 //! An operation uses the same functions as the single call of its name, both for its plan and for
-//! its answer, so it means the same in a transaction. Ids that the server generates for an
+//! its response, so it means the same in a transaction. Ids that the server generates for an
 //! operation are derived from the request id of the transaction and the position of the operation.
 //! So a retry gets the same ones.
 //!
-//! If a compare fails, the answer names the first one, with the values that it was decided on.
+//! If a compare fails, the response names the first one, with the values that it was decided on.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -57,7 +57,7 @@ fn plan(context: &Context, caller: &Caller, request: &v1::TxnRunRequest) -> Resu
     configs::planned(context, txn, Finish::Txn(Box::new(steps)))
 }
 
-/// Turns a request into operations, and into the steps that make the answers.
+/// Turns a request into operations, and into the steps that make the responses.
 struct Planner<'a> {
     context: &'a Context,
     caller: Option<IpAddr>,
@@ -67,19 +67,19 @@ struct Planner<'a> {
     count: u64,
 }
 
-/// How to make the answer of one operation.
+/// How to make the response of one operation.
 enum Step {
-    /// A requirement of the next operation, which has no answer.
+    /// A requirement of the next operation, which has no response.
     Required,
-    /// The reply of the state machine is the answer.
+    /// The reply of the state machine is the response.
     Reply(Aside),
     Txn(Box<Steps>),
     Once(Vec<Step>),
 }
 
-/// How to make the answers of a transaction.
+/// How to make the responses of a transaction.
 pub(crate) struct Steps {
-    /// The number of requirements that come first. They have no answers.
+    /// The number of requirements that come first. They have no responses.
     required: usize,
     /// The second list starts with `Op::Explain`, which finds the compare that failed.
     explains: bool,

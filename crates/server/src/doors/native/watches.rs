@@ -4,7 +4,7 @@
 //! then the changes that happened meanwhile, then SYNCED. Together they are the state at one
 //! revision.
 //!
-//! The `resume` of any answer continues right after it, even in the middle of a revision. If the
+//! The `resume` of any response continues right after it, even in the middle of a revision. If the
 //! next changes are gone, a watch of keys ends with COMPACTED, and a watch of native objects gets
 //! RESYNC_REQUIRED.
 //!
@@ -37,9 +37,9 @@ const PAGE: usize = 1_000;
 const PAGE_BYTES: usize = 1 << 20;
 /// The size of a page is checked after each step of this number of objects.
 const PAGE_STEP: usize = 50;
-/// The limit of a snapshot by poll, which is a single answer.
+/// The limit of a snapshot by poll, which is a single response.
 const POLL_BYTES: usize = 16 << 20;
-/// The limit of one answer to a long poll. The next answer continues inside the revision.
+/// The limit of one response to a long poll. The next response continues inside the revision.
 const POLL_EVENTS: usize = 1_000;
 
 pub(crate) fn mount(router: &mut Routes<'_>, context: &Context) {
@@ -117,7 +117,7 @@ impl Wanted {
             (Some(revision), "") => Some(Position::behind(Revision(revision - 1))),
             (Some(_), _) => return Err(refuse("resume", "use `resume` or `revision`, not both")),
             (None, resume) => {
-                let wrong = || refuse("resume", "this is not the `resume` of an answer: send it back unchanged");
+                let wrong = || refuse("resume", "this is not the `resume` of a response: send it back unchanged");
                 Some(Position::parse(resume).ok_or_else(wrong)?)
             }
         };
@@ -220,7 +220,7 @@ impl Sender<'_> {
         self.put_made(0, || reply).await
     }
 
-    /// Waits until there is room for an answer made from `bytes` of the state, then makes it.
+    /// Waits until there is room for a response made from `bytes` of the state, then makes it.
     async fn put_made(&mut self, bytes: usize, reply: impl FnOnce() -> v1::WatchReply) -> Result<(), Status> {
         let room = self.gathered.room(bytes).await?;
         let mut reply = reply();
@@ -326,7 +326,8 @@ async fn begin(
 }
 
 /// Sends all objects, then what changed meanwhile, up to a revision at which both together are the
-/// state. These answers have no `resume`: a client that loses the stream takes the snapshot again.
+/// state. These responses have no `resume`: a client that loses the stream takes the snapshot
+/// again.
 ///
 /// The last value of the result is set if changes were lost: the lowest revision that is kept.
 async fn snapshot(
@@ -593,7 +594,7 @@ async fn polled(context: &Context, wanted: &Wanted) -> Result<(Vec<v1::WatchRepl
     }
 }
 
-/// A snapshot for a client that has missed changes, with the same answers as on a stream.
+/// A snapshot for a client that has missed changes, with the same responses as on a stream.
 async fn polled_anew(
     context: &Context,
     wanted: &Wanted,

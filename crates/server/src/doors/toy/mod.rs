@@ -78,7 +78,7 @@ impl Toy {
     }
 }
 
-/// The answer to a request, or a change of something that is watched.
+/// The response to a request, or a change of something that is watched.
 fn text(item: Item) -> String {
     let value = |record: &Record| String::from_utf8_lossy(record.value()).into_owned();
     match item {
@@ -93,8 +93,8 @@ fn text(item: Item) -> String {
     }
 }
 
-/// Clients rely on the order of one connection: a change comes before the answer to a request that
-/// saw it.
+/// Clients rely on the order of one connection: a change comes before the response to a request
+/// that saw it.
 #[tokio::test]
 async fn a_protocol_needs_only_this_directory() {
     let directory = tempfile::tempdir().unwrap();

@@ -26,7 +26,7 @@ use crate::limits::account::{Held, SMALL, Share, What};
 pub(crate) const PATH: &str = "/v1/batch";
 pub(crate) const CALLS_MAX: usize = 128;
 pub(super) const BODY_BYTES_MAX: usize = 1 << 20;
-/// Once the answers are larger than this, further reads are refused, and their callers try again.
+/// Once the responses are larger than this, further reads are refused, and their callers try again.
 const READ_BYTES_MAX: usize = 16 << 20;
 
 #[derive(Deserialize)]
@@ -47,7 +47,7 @@ pub(super) struct BatchCall<'a> {
     pub(super) idempotency_key: Option<String>,
 }
 
-/// The answer to one call, and the reservation for its body.
+/// The response to one call, and the reservation for its body.
 struct BatchAnswer {
     status: StatusCode,
     body: Bytes,
@@ -81,7 +81,7 @@ where
     joined(&join_all(answers).await)
 }
 
-/// Counts a large answer while it waits for the others.
+/// Counts a large response while it waits for the others.
 fn reserve(
     len: usize,
     is_read: bool,
@@ -94,7 +94,7 @@ fn reserve(
     if is_read && answered_bytes.load(Ordering::Relaxed) > READ_BYTES_MAX {
         return Err(Status::new(
             Code::ResourceExhausted,
-            "the answers of this batch are too large: send this call again",
+            "the responses of this batch are too large: send this call again",
         ));
     }
     let held = share.hold(What::Answer, len).map_err(|spent| Status::unsent(spent, is_read))?;
@@ -112,7 +112,7 @@ pub(super) fn may_wait(shape: &Shape, message: &[u8]) -> bool {
 
 async fn whole(response: Response<Body>) -> BatchAnswer {
     let status = response.status();
-    let body = response.into_body().collect().await.expect("the answer to a unary call is in memory").to_bytes();
+    let body = response.into_body().collect().await.expect("the response to a unary call is in memory").to_bytes();
     BatchAnswer { status, body, _held: None }
 }
 
@@ -124,7 +124,7 @@ fn joined(answers: &[BatchAnswer]) -> Vec<u8> {
             text.extend_from_slice(part);
         }
     }
-    // There is at least one answer, and the last has no comma.
+    // There is at least one response, and the last has no comma.
     text.pop();
     text.extend_from_slice(b"]}");
     text

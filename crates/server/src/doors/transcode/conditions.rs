@@ -31,7 +31,7 @@ enum Tags {
 }
 
 /// Turns the condition of a change into its `expect` or `expect_version`. The condition of a read
-/// is compared with its answer later.
+/// is compared with its response later.
 pub(super) fn expect(rule: &Rule, message: &mut DynamicMessage, headers: &HeaderMap) -> Result<(), Status> {
     if rule.is_read() && !headers.contains_key(header::IF_MATCH) {
         // `is_known` checks `If-None-Match`.
@@ -114,7 +114,7 @@ fn number(tag: &str) -> Option<u64> {
     inner.split('-').next()?.parse().ok()
 }
 
-/// The tag of the record or version in an answer, or of what the call has changed.
+/// The tag of the record or version in a response, or of what the call has changed.
 pub(super) fn etag(rule: &Rule, answer: &[u8]) -> Option<u64> {
     let path = match &*rule.output.name {
         "tenure.v1.PutReply" => "header.revision",
@@ -132,7 +132,7 @@ pub(super) fn written(tag: u64) -> HeaderValue {
     HeaderValue::try_from(format!("\"{tag}\"")).expect("digits and quotes are valid in a header")
 }
 
-/// True if the caller already has the answer with this tag.
+/// True if the caller already has the response with this tag.
 pub(super) fn is_known(tag: u64, headers: &HeaderMap) -> bool {
     each_tag(headers, &header::IF_NONE_MATCH).any(|known| known == "*" || number(known) == Some(tag))
 }

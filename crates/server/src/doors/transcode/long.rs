@@ -1,4 +1,4 @@
-//! Writes long answers of `/v3` as JSON, piece by piece while the caller reads them.
+//! Writes long responses of `/v3` as JSON, piece by piece while the caller reads them.
 
 use std::pin::Pin;
 use std::task::{Context, Poll};
@@ -16,7 +16,7 @@ use crate::doors::http::body::{Body, BoxError};
 pub(super) fn response(rule: &Rule, answer: Box<dyn LongAnswer>) -> Result<Response<Body>, Status> {
     let (rest, list) = answer.rest();
     let mut text = to_json(rule.output, &rest)?;
-    let list = rule.method.output().get_field(list).ok_or_else(|| Status::internal("the answer has no such list"))?;
+    let list = rule.method.output().get_field(list).ok_or_else(|| Status::internal("the response has no such list"))?;
     // The header is always there, so the list is not the first field.
     text.pop();
     text.extend_from_slice(format!(",\"{}\":[", list.name()).as_bytes());
@@ -48,8 +48,8 @@ impl http_body::Body for LongJson {
     type Error = BoxError;
 
     fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
-        // The previous piece has been sent by now. If the rest of the answer takes too much memory,
-        // it ends here with an error.
+        // The previous piece has been sent by now. If the rest of the response takes too much
+        // memory, it ends here with an error.
         if let Err(spent) = self.answer.recount() {
             return Poll::Ready(Some(Err(spent.to_string().into())));
         }

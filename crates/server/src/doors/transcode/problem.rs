@@ -46,7 +46,7 @@ pub(super) fn problem_json(status: &Status) -> Value {
     problem(&error, http)
 }
 
-/// An error inside an answer. It has the same form as the body of an error response.
+/// An error inside a response. It has the same form as the body of an error response.
 pub(crate) fn problem_of(error: &Error) -> Value {
     problem(error, http_status(&error.code, Code::Unknown))
 }

@@ -1,7 +1,7 @@
 //! Streams over HTTP: one JSON object per line, like etcd's gateway, or server-sent events.
 //!
-//! The `resume` of an answer is also the `id` of its event. When a browser reconnects, it sends the
-//! last id in `Last-Event-ID`, which becomes `resume` in the new request.
+//! The `resume` of a response is also the `id` of its event. When a browser reconnects, it sends
+//! the last id in `Last-Event-ID`, which becomes `resume` in the new request.
 //!
 //! If a call is refused at once, the response has the HTTP status of the error, so that browsers do
 //! not reconnect. Only if the member is temporarily unavailable, the error is an event after status
@@ -40,7 +40,7 @@ use crate::limits::apart::in_turn;
 /// Lines are joined into chunks of about this size. For `/v3` each line is a chunk, because some
 /// clients of etcd read each chunk as one object.
 const CHUNK_BYTES: usize = 16 << 10;
-/// Larger answers are written as JSON on another thread, to keep the runtime responsive.
+/// Larger responses are written as JSON on another thread, to keep the runtime responsive.
 const LARGE_BYTES: usize = 64 << 10;
 /// Without an event after this time, the stream starts with a comment.
 const FIRST_EVENT: Duration = Duration::from_millis(250);
@@ -206,17 +206,17 @@ impl JsonMessages {
     }
 }
 
-/// The answers of a running stream as chunks of text.
+/// The responses of a running stream as chunks of text.
 struct JsonAnswers {
     service: StreamFuture,
     reader: OutgoingReader,
     deframer: Deframer,
-    /// A large answer that is being written as JSON on another thread.
+    /// A large response that is being written as JSON on another thread.
     making: Option<Pin<Box<dyn Future<Output = Made> + Send>>>,
     shape: &'static Shape,
     face: Face,
     events: bool,
-    /// Fires after a time without an answer.
+    /// Fires after a time without a response.
     silence: Pin<Box<tokio::time::Sleep>>,
     phase: Phase,
     timer: Option<Pin<Box<tokio::time::Sleep>>>,
@@ -224,23 +224,23 @@ struct JsonAnswers {
     end: CallEnd,
 }
 
-/// An answer as JSON and as a message, with its memory.
+/// A response as JSON and as a message, with its memory.
 struct Made {
     answer: Result<(Vec<u8>, Bytes), Status>,
     room: Option<Held>,
 }
 
-/// Writes a large answer as JSON, when there is room for it and it is its turn: thousands of
-/// streams may have the same answer at the same time.
+/// Writes a large response as JSON, when there is room for it and it is its turn: thousands of
+/// streams may have the same response at the same time.
 async fn make(share: Arc<Share>, shape: &'static Shape, message: Bytes) -> Made {
     let room = room(&share, 3 * message.len()).await;
     let made = in_turn(move || Ok((to_json(shape, &message)?, message))).await;
-    Made { answer: made.unwrap_or_else(|| Err(Status::internal("the answer cannot be written as JSON"))), room }
+    Made { answer: made.unwrap_or_else(|| Err(Status::internal("the response cannot be written as JSON"))), room }
 }
 
 enum Phase {
     Running,
-    /// The service has ended, but some of its answers are not sent yet.
+    /// The service has ended, but some of its responses are not sent yet.
     Draining(Result<(), Status>),
     Over,
 }

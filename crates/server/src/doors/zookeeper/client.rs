@@ -3,7 +3,7 @@
 //! There are two sorts of requests. Reads are answered from this member's state, several in one
 //! batch. Writes, `sync` and pings need the leader, and any number of them may be on their way. The
 //! two sorts take turns: a batch begins when everything before it is answered, and nothing begins
-//! while it runs. So a read sees the writes before it and none behind it, and its answer never
+//! while it runs. So a read sees the writes before it and none behind it, and its response never
 //! waits while the event of its watch could overtake it.
 
 use std::collections::VecDeque;
@@ -38,7 +38,7 @@ use crate::{Context, lock};
 /// The largest frame, unless writes may be larger. ZooKeeper closes the connection above its limit,
 /// and its clients send such a write again for ever. Here the write is refused by itself.
 const FRAME_MAX: usize = 4 << 20;
-/// No more is read while this many requests or bytes have no answer.
+/// No more is read while this many requests or bytes have no response.
 const OPEN_MAX: usize = 1_000;
 const OPEN_BYTES_MAX: usize = 1 << 20;
 /// No more is answered while the client has not taken this much.
@@ -63,7 +63,7 @@ pub(super) struct Client<'a> {
     context: Context,
     session: Session,
     since: Instant,
-    /// All requests without an answer, in order. The first `sent` of them have begun.
+    /// All requests without a response, in order. The first `sent` of them have begun.
     open: VecDeque<Open>,
     sent: usize,
     open_bytes: usize,
@@ -102,7 +102,7 @@ enum State {
     Syncing(Vec<u8>),
     Pinging,
     Closing,
-    /// Waits for the answers before it. If true, the connection ends after it.
+    /// Waits for the responses before it. If true, the connection ends after it.
     Answered(Vec<u8>, bool),
 }
 
@@ -324,7 +324,7 @@ impl<'a> Client<'a> {
         self.session.own.ask_all(self.session.receiver.line(), vec![(tag, renewal)]).await
     }
 
-    /// The last answer of the connection. Nothing behind it begins.
+    /// The last response of the connection. Nothing behind it begins.
     fn refuse(&mut self, code: i32) -> State {
         self.is_closing = true;
         State::Answered(requests::answer(code), true)
@@ -368,7 +368,7 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// Handles an answer or an event from the core.
+    /// Handles a response or an event from the core.
     fn take(&mut self, tag: Tag, item: Item) -> Result<(), End> {
         match item {
             Item::Answer(outcome) => return self.answered(tag, outcome),
@@ -378,7 +378,8 @@ impl<'a> Client<'a> {
                 }
                 self.facts.sent.add(events.len() as u64);
             }
-            // The session has ended or moved. If the client asked for the end, the answer follows.
+            // The session has ended or moved. If the client asked for the end, the response
+            // follows.
             Item::Change(change, _) if change.record.mod_revision() > self.session.connection && !self.is_closing => {
                 return Err(End::Normal);
             }
@@ -431,7 +432,7 @@ impl<'a> Client<'a> {
             (State::Pinging, Answer::Renewed(_, revision)) => (requests::answer(0), revision, self.should_move()),
             (State::Closing, Answer::Written(written)) if written.reply.result.is_err() => return Err(End::Normal),
             (State::Closing, Answer::Written(written)) => (requests::answer(0), written.reply.revision, true),
-            _ => panic!("the answer does not belong to request {tag}"),
+            _ => panic!("the response does not belong to request {tag}"),
         };
         self.zxid = self.zxid.max(revision.0);
         self.open[place].state = State::Answered(answer, is_last);
@@ -463,12 +464,12 @@ impl<'a> Client<'a> {
             && self.server.may_log("answer")
         {
             let hint = "clients may refuse that (jute.maxbuffer)";
-            tracing::warn!(client = %self.address, "the answer for {path:.500} has {bytes} bytes: {hint}");
+            tracing::warn!(client = %self.address, "the response for {path:.500} has {bytes} bytes: {hint}");
         }
         self.reads = Some(reads);
     }
 
-    /// Sends the answers that have no open request before them.
+    /// Sends the responses that have no open request before them.
     fn send_answers(&mut self) -> Result<(), End> {
         while let Some(Open { xid, state: State::Answered(answer, is_last), .. }) = self.open.front() {
             let is_last = *is_last;

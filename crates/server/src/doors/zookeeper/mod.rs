@@ -4,7 +4,7 @@
 //!
 //! - Its requests are answered in their order. Writes take effect in that order, and reads see the
 //!   writes before them.
-//! - An event comes before any answer that shows the change, and after the answer that set its
+//! - An event comes before any response that shows the change, and after the response that set its
 //!   watch.
 //! - A read may be old, but never older than what the client has seen, at any member.
 //!
@@ -44,7 +44,7 @@ use crate::doors::refusals::native_unknown;
 use crate::front::{Connection, Peer, Port, Protocol};
 use crate::{Config, Context, lock};
 
-/// ZooKeeper's default for `jute.maxbuffer`. Its Java client accepts no larger answer.
+/// ZooKeeper's default for `jute.maxbuffer`. Its Java client accepts no larger response.
 const JUTE_MAX: usize = 0xf_ffff;
 /// The limit of the first frame, which has 45 bytes.
 const HELLO_MAX: usize = 1 << 10;

@@ -1,8 +1,8 @@
 //! Answers a batch of reads from this member's state, and sets their watches.
 //!
-//! A batch runs on the driver's thread. It stops when it has taken a while or its answers are long,
-//! and continues when the client has taken them. So a client that asks for much and reads nothing
-//! costs little, and delays no other.
+//! A batch runs on the driver's thread. It stops when it has taken a while or its responses are
+//! long, and continues when the client has taken them. So a client that asks for much and reads
+//! nothing costs little, and delays no other.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -35,7 +35,7 @@ pub(super) struct Reads {
     pub(super) zxid: u64,
     /// The memory of the connection's watches.
     pub(super) watch_bytes: usize,
-    /// A node whose answer was too long for clients with default settings, and its length.
+    /// A node whose response was too long for clients with default settings, and its length.
     pub(super) longest: Option<(Box<str>, usize)>,
 }
 
@@ -124,7 +124,7 @@ impl Reads {
             Lookup::SetWatches { .. } => {}
             Lookup::AddWatch(path, kinds) => {
                 watcher.add(path, *kinds);
-                // The answer has its code twice.
+                // The response has its code twice.
                 out.int(0);
             }
             Lookup::RemoveWatch { path, kinds, only_checks } => {

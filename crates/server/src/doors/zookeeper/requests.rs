@@ -1,6 +1,6 @@
-//! Decodes requests, and encodes frames, events and the answers to writes.
+//! Decodes requests, and encodes frames, events and the responses to writes.
 //!
-//! An answer is an error code and what follows it. A failed request has only the code.
+//! A response is an error code and what follows it. A failed request has only the code.
 
 use tenure_machine::{Lasts, NewNode, NodeError, TreeChange, TreeReply, TreeResult};
 
@@ -54,13 +54,13 @@ pub(super) const NO_WATCHER: i32 = -121;
 const EVENT: i32 = -1;
 
 pub(super) enum Work {
-    /// The answer is this code.
+    /// The response is this code.
     Answer(i32),
     /// The same, and then the connection is closed.
     Refuse(i32),
     Read(Lookup),
     Write(Vec<TreeChange>, Shape),
-    /// Brings this member up to date, and then gives this answer.
+    /// Brings this member up to date, and then gives this response.
     Sync(Vec<u8>),
     /// A name and a password.
     Digest(Vec<u8>),
@@ -113,7 +113,7 @@ impl Missed {
     }
 }
 
-/// The form of the answer to a write.
+/// The form of the response to a write.
 pub(super) enum Shape {
     One(i32),
     Many(Vec<i32>),
@@ -286,7 +286,7 @@ fn multi_read(r: &mut Reader<'_>) -> Result<Lookup, Malformed> {
     Ok(Lookup::Many(parts))
 }
 
-/// The head of one part of an answer: the number of its request, or a code that is the whole part.
+/// The head of one part of a response: the number of its request, or a code that is the whole part.
 pub(super) fn put_part(out: &mut Vec<u8>, part: Result<i32, i32>) {
     out.int(part.unwrap_or(-1));
     out.flag(false);

@@ -95,7 +95,7 @@ impl Session {
             hello.answer(&mut socket.out, 0, SessionId(0), [0; 16]);
             return Err(End::Normal);
         };
-        // The client counts on a full timeout from the answer on.
+        // The client counts on a full timeout from the response on.
         if is_resumed && !own.renew(vec![(id, 0)].into()).await?.0.iter().all(Result::is_ok) {
             return Err(End::Normal);
         }

@@ -160,7 +160,7 @@ impl Socket {
         let goodbye = async {
             self.stream.write_all(&self.out[self.sent..]).await?;
             self.stream.shutdown().await?;
-            // Closing with unread bytes sends a reset, which may overtake the last answer. For
+            // Closing with unread bytes sends a reset, which may overtake the last response. For
             // example, `echo ruok | nc` sends a line break after the command.
             tokio::io::copy(&mut self.stream, &mut tokio::io::sink()).await
         };

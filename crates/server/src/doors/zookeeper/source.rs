@@ -38,7 +38,7 @@ const MULTI_READS: usize = 8;
 const MULTI_READ_BYTES: usize = 256 << 10;
 /// The size of a stat.
 const STAT_BYTES: usize = 68;
-/// The largest answer. It holds the names of ten million children.
+/// The largest response. It holds the names of ten million children.
 const FRAME_MAX: usize = 512 << 20;
 /// With more unread changes than this, the mirror drops them and compares instead.
 const CHANGED_MAX: usize = 1_000_000;
@@ -134,7 +134,7 @@ pub struct Tree {
 
 /// A copy of a tree that may still change.
 ///
-/// No future of this type may be dropped and then followed by another call: the answers would no
+/// No future of this type may be dropped and then followed by another call: the responses would no
 /// longer match the requests.
 pub struct Mirror {
     address: Address,
@@ -430,7 +430,7 @@ struct Connection {
     stream: BufReader<TcpStream>,
     /// Requests that are not sent yet.
     out: Vec<u8>,
-    /// The highest zxid of any answer.
+    /// The highest zxid of any response.
     zxid: u64,
     is_watching: bool,
     /// Nodes to read again, each with whether it was created or deleted.
@@ -456,7 +456,7 @@ impl Connection {
             reasons.push(match timeout(CONNECT_TIMEOUT, connect).await {
                 Ok(Err(error @ (SourceError::Lost(_) | SourceError::Malformed))) => format!("{host}: {error}"),
                 Ok(result) => return result,
-                Err(_) => format!("{host}: no answer for {} s", CONNECT_TIMEOUT.as_secs()),
+                Err(_) => format!("{host}: no response for {} s", CONNECT_TIMEOUT.as_secs()),
             });
         }
         Err(SourceError::Lost(reasons.join("; ")))
@@ -519,8 +519,8 @@ impl Connection {
             if matches!(&entries[..], [all] if all.perms == perms::ALL && &*all.scheme == "world") {
                 entries.clear();
             }
-            // The ACL may have changed between the two answers. With the numbers that belong to it,
-            // the next comparison finds that.
+            // The ACL may have changed between the two responses. With the numbers that belong to
+            // it, the next comparison finds that.
             (node.acl, node.acl_version, node.created) = (entries, earlier.acl_version, earlier.created);
             nodes.push(Some(node));
         }
@@ -571,7 +571,7 @@ impl Connection {
         self.request(number, &body);
     }
 
-    /// The next answer, or `None` if the node does not exist.
+    /// The next response, or `None` if the node does not exist.
     async fn answer_for(&mut self, path: &str) -> Result<Option<Vec<u8>>, SourceError> {
         match self.answer().await? {
             (0, body) => Ok(Some(body)),
@@ -584,10 +584,10 @@ impl Connection {
         }
     }
 
-    /// The code and the body of the next answer. Events before it are noted.
+    /// The code and the body of the next response. Events before it are noted.
     async fn answer(&mut self) -> Result<(i32, Vec<u8>), SourceError> {
         loop {
-            let silent = |_| SourceError::Lost(format!("no answer for {} s", ANSWER_TIMEOUT.as_secs()));
+            let silent = |_| SourceError::Lost(format!("no response for {} s", ANSWER_TIMEOUT.as_secs()));
             let frame = timeout(ANSWER_TIMEOUT, self.frame(FRAME_MAX)).await.map_err(silent)??;
             let r = &mut Reader(&frame);
             let (xid, zxid, code) = (r.int()?, r.long()?, r.int()?);
@@ -624,7 +624,7 @@ fn part_header(body: &mut Vec<u8>, number: i32, is_end: bool) {
     body.int(-1);
 }
 
-/// Reads the header of one answer within a `multiRead`, and its code if it failed.
+/// Reads the header of one response within a `multiRead`, and its code if it failed.
 fn is_part_found(r: &mut Reader<'_>) -> Result<bool, Malformed> {
     let (number, _is_end, _code) = (r.int()?, r.flag()?, r.int()?);
     if number == op::GET_DATA { Ok(true) } else { r.int().map(|_| false) }
