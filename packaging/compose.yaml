@@ -10,7 +10,7 @@ name: tenure
 x-member: &member
   image: tenure:VERSION
   restart: unless-stopped
-  # A leader hands over first, then the member closes its directory.
+  # Time for a leader to transfer leadership, and for the member to close its data directory.
   stop_grace_period: 15s
 
 x-environment: &environment

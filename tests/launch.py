@@ -27,7 +27,7 @@ TENURE = os.path.abspath(os.environ.get("TENURE", pathlib.Path(__file__).parents
 WAIT = 60
 # Whether to assert how long something takes, which needs an idle machine.
 TIME_LIMITS = os.environ.get("TENURE_TIME_LIMITS") == "1"
-# What a request raises if the server is away.
+# The exceptions that a request raises if the server is unreachable.
 UNREACHABLE = (OSError, http.client.HTTPException)
 # The log line in which a member reports the port of each flag.
 REPORTS = {
@@ -53,8 +53,8 @@ def reserve_port():
     return reservation.getsockname()[1]
 
 
-def until(condition, what="the condition", seconds=WAIT):
-    """Returns the first true result of `condition`. A server that is away counts as false."""
+def until(condition, description="the condition", seconds=WAIT):
+    """Returns the first true result of `condition`. An unreachable server counts as false."""
     end, pause = time.monotonic() + seconds, 0.005
     while True:
         try:
@@ -62,7 +62,7 @@ def until(condition, what="the condition", seconds=WAIT):
                 return result
         except UNREACHABLE as error:
             result = error
-        assert time.monotonic() < end, f"waited {seconds} s for {what}; last result: {result!r}"
+        assert time.monotonic() < end, f"waited {seconds} s for {description}; last result: {result!r}"
         time.sleep(pause := min(1.5 * pause, 0.08))
 
 
@@ -78,7 +78,7 @@ def logs():
 
 
 class Running:
-    """Runs during a `with` block, and prints the logs if that fails."""
+    """A context manager for running servers. It prints their logs if the `with` block fails."""
 
     def __enter__(self):
         try:
@@ -135,14 +135,14 @@ class Member(Running):
             self.until(self.is_ready, f"{self.name} to be ready")
         return self
 
-    def until(self, condition, what):
+    def until(self, condition, description):
         """Like `until`, but fails at once if the process has ended."""
 
         def checked():
             assert self.running, f"{self.name} has ended:\n{self.log()[-2000:]}"
             return condition()
 
-        return until(checked, what)
+        return until(checked, description)
 
     def port_of(self, flag):
         if flag not in self.ports:
@@ -239,7 +239,8 @@ class Cluster(Running):
         return self
 
     def elect_quickly(self):
-        """Saves the wait for the first election: an impatient member wins it, and is replaced at once."""
+        """Shortens the first election: a member with a short timeout wins it, and is replaced at
+        once."""
         first, flags = self[0], self[0].flags
         first.flags = [*(it for it in flags if not it.startswith("--election-timeout=")), "--election-timeout=500ms"]
         for member in reversed(self.members):

@@ -1,26 +1,27 @@
-// Data: keys and settings with their earlier versions, counters, sequences, pools and nodes.
+// The Data section: keys and settings with their earlier versions, counters, sequences, pools and
+// znodes.
 
 import {
   ago,
-  copied,
+  copyButton,
   count,
-  exactly,
+  exactTime,
   facts,
-  folded,
+  collapsible,
   h,
   left,
   link,
   now,
-  several,
+  plural,
   since,
   size,
-  spelled,
+  drawName,
   state,
   table,
 } from "./dom.js";
 import { diff } from "./diff.js";
-import { counted, filter, listed, sorted, tab, to, top } from "./lists.js";
-import { ask, bulk, button, calling, command, exporter, shell } from "./question.js";
+import { numberColumn, filter, namedList, sortableTable, tab, to, top } from "./lists.js";
+import { openDialog, bulkButton, button, callCommand, command, exportButton, shell } from "./dialog.js";
 import { all, cluster, get, list } from "./server.js";
 import { secret } from "./work.js";
 
@@ -31,9 +32,9 @@ const VERSIONS = 10;
 const BELOW = 20;
 
 const byPrefix =
-  things =>
+  resource =>
   ({ prefix, after }) =>
-    all(things, { prefix, after });
+    all(resource, { prefix, after });
 
 const PARTS = {
   keys: ["Keys", ({ prefix, after }) => all("kv", { key: prefix, prefix: true, keys_only: true, after }, "records")],
@@ -41,21 +42,21 @@ const PARTS = {
   counters: ["Counters", byPrefix("counters")],
   sequences: ["Sequences", byPrefix("sequences")],
   pools: ["Pools", byPrefix("pools")],
-  nodes: ["Nodes", ({ path, after }) => all("nodes", { path, after })],
+  nodes: ["Znodes", ({ path, after }) => all("nodes", { path, after })],
 };
 
-export async function load(where) {
-  const part = Object.hasOwn(PARTS, where.part) ? where.part : "keys";
-  return { part, reply: await PARTS[part][1](where) };
+export async function load(route) {
+  const part = Object.hasOwn(PARTS, route.part) ? route.part : "keys";
+  return { part, reply: await PARTS[part][1](route) };
 }
 
-export function draw({ part, reply }, where) {
+export function draw({ part, reply }, route) {
   const parts = Object.entries(PARTS).filter(([name]) => name !== "nodes" || cluster.status?.zookeeper);
   const links = parts.map(([name, [title]]) => tab(`#data?part=${name}`, name === part, title));
   return [
-    top(title, part === "nodes" ? filter(where, "Children of", "path") : filter(where, "Names that begin with")),
+    top(title, part === "nodes" ? filter(route, "Children of", "path") : filter(route, "Names that begin with")),
     h("p", { class: "tabs" }, links),
-    TABLES[part](reply, where),
+    TABLES[part](reply, route),
   ];
 }
 
@@ -65,30 +66,30 @@ const keyLink = record =>
 
 const endsWith = ({ session }) => session !== "0" && link("session", session, `session …${session.slice(-4)}`);
 
-const children = (path, text) => h("a", { href: to({ place: "data", part: "nodes" }, { path }) }, text);
+const children = (path, text) => h("a", { href: to({ section: "data", part: "nodes" }, { path }) }, text);
 
 function keyActions(records, selection) {
-  const these = several(records.length, "key");
-  const named = ({ key, key_bytes }) => ({ key, key_bytes });
+  const countLabel = plural(records.length, "key");
+  const keyFields = ({ key, key_bytes }) => ({ key, key_bytes });
   return [
-    exporter(these, records, "kv:get", named, "its value", selection),
-    bulk(`Delete ${these}`, records, {
+    exportButton(countLabel, records, "kv:get", keyFields, "its value", selection),
+    bulkButton(`Delete ${countLabel}`, records, {
       ...selection,
-      title: `Delete ${these}?`,
-      go: "Delete",
+      title: `Delete ${countLabel}?`,
+      confirmLabel: "Delete",
       harmful: true,
-      says: "This cannot be undone. Keys that were created or changed meanwhile are not deleted.",
+      description: "This cannot be undone. Keys that were created or changed meanwhile are not deleted.",
       fields: { number: { label: `Type ${records.length} to confirm`, pattern: records.length } },
       call: "kv:delete",
-      message: (_, record) => ({ ...named(record), expect: { mod_revision: record.mod_revision } }),
+      message: (_, record) => ({ ...keyFields(record), expect: { mod_revision: record.mod_revision } }),
       past: "deleted",
     }),
   ];
 }
 
 const TABLES = {
-  keys: (found, where) =>
-    listed("keys", where, {
+  keys: (found, route) =>
+    namedList("keys", route, {
       id: "keys",
       label: "Keys",
       ...found,
@@ -99,14 +100,14 @@ const TABLES = {
       columns: [
         ["Key", keyLink],
         ["Size", record => size(record.size), null, "size"],
-        counted("Version", "version"),
-        counted("Last revision", "mod_revision", "less"),
+        numberColumn("Version", "version"),
+        numberColumn("Last revision", "mod_revision", "less"),
         ["Ends with", endsWith, "less"],
       ],
       empty: [h("p", {}, "No key yet. Try:"), shell(command("put", [], ["greeting", "hello"]))],
     }),
-  settings: (found, where) =>
-    listed("configs", where, {
+  settings: (found, route) =>
+    namedList("configs", route, {
       id: "settings",
       label: "Settings",
       ...found,
@@ -114,33 +115,33 @@ const TABLES = {
       key: config => config.key,
       columns: [
         ["Key", config => link("config", config.key)],
-        counted("Version", "version"),
+        numberColumn("Version", "version"),
         ["Changed", config => config.time_ms !== "0" && ago(now() - config.time_ms), null, "time_ms"],
         ["By", config => config.author],
         ["Comment", config => config.comment],
       ],
       empty: [h("p", {}, "No settings yet. Try:"), shell(command("config put", [], ["shop/prices", '{"coffee": 3}']))],
     }),
-  counters: (found, where) =>
-    listed("counters", where, {
+  counters: (found, route) =>
+    namedList("counters", route, {
       id: "counters",
       label: "Counters",
       ...found,
       key: counter => counter.name,
-      columns: [["Counter", counter => link("counter", counter.name)], counted("Value", "value")],
+      columns: [["Counter", counter => link("counter", counter.name)], numberColumn("Value", "value")],
       empty: [h("p", {}, "No counter yet. Try:"), shell(command("counter add", [], ["visits"]))],
     }),
-  sequences: (found, where) =>
-    listed("counters", where, {
+  sequences: (found, route) =>
+    namedList("counters", route, {
       id: "sequences",
       label: "Sequences",
       ...found,
       key: sequence => sequence.name,
-      columns: [["Sequence", sequence => link("sequence", sequence.name)], counted("Next number", "next")],
+      columns: [["Sequence", sequence => link("sequence", sequence.name)], numberColumn("Next number", "next")],
       empty: [h("p", {}, "No sequence yet. Try:"), shell(command("counter next", [], ["invoices"]))],
     }),
-  pools: (found, where) =>
-    listed("pools", where, {
+  pools: (found, route) =>
+    namedList("pools", route, {
       id: "pools",
       label: "Pools",
       ...found,
@@ -155,22 +156,22 @@ const TABLES = {
       key: pool => pool.name,
       columns: [
         ["Pool", pool => link("pool", pool.name)],
-        counted("Available", "available"),
-        counted("Held", "held"),
-        counted("Sold", "confirmed"),
-        counted("Waiting", "waiter_count"),
+        numberColumn("Available", "available"),
+        numberColumn("Held", "held"),
+        numberColumn("Sold", "confirmed"),
+        numberColumn("Waiting", "waiter_count"),
       ],
       empty: [h("p", {}, "No pool yet. Try:"), shell(command("reserve create", [], ["concert", "100"]))],
     }),
-  nodes: (found, where) => [
-    where.path ? h("p", { class: "tabs" }, children(where.path.replace(/\/?[^/]*$/, ""), "Up")) : null,
-    listed("nodes", where, {
+  nodes: (found, route) => [
+    route.path ? h("p", { class: "tabs" }, children(route.path.replace(/\/?[^/]*$/, ""), "Up")) : null,
+    namedList("nodes", route, {
       id: "nodes",
-      label: "Nodes",
+      label: "Znodes",
       ...found,
       key: node => node.path,
       columns: [
-        ["Node", node => (node.protected ? spelled(node.path) : link("node", node.path))],
+        ["Znode", node => (node.protected ? drawName(node.path) : link("node", node.path))],
         ["Children", node => node.children > 0 && children(node.path, count(node.children)), null, "children"],
         ["Size", node => (node.protected ? "protected by its ACL" : size(node.size ?? 0))],
         ["Ends with", endsWith, "less"],
@@ -183,7 +184,7 @@ const TABLES = {
 // ---- Keys ----
 
 /**
- * The versions of the last key that was read. Old versions never change, so they are not read
+ * The versions of the most recently viewed key. Old versions never change, so they are not fetched
  * again.
  */
 let cached = [];
@@ -231,7 +232,11 @@ const key = {
             ? h(
                 "p",
                 {},
-                h("a", { href: `#data?${new URLSearchParams({ prefix: directory(name) })}` }, `All ${count(below.count)}`),
+                h(
+                  "a",
+                  { href: `#data?${new URLSearchParams({ prefix: directory(name) })}` },
+                  `All ${count(below.count)}`,
+                ),
               )
             : null,
         ]
@@ -241,20 +246,20 @@ const key = {
     return [
       facts([
         ["Version", count(record.version)],
-        ["Revision", copied(record.mod_revision)],
+        ["Revision", copyButton(record.mod_revision)],
         ["Ends with", record.session !== "0" && link("session", record.session)],
       ]),
       secret(record.value, record.value_bytes),
       h(
         "div",
         { class: "buttons" },
-        h("button", { type: "button", onclick: () => ask(edited(record)) }, "Edit"),
+        h("button", { type: "button", onclick: () => openDialog(editDialog(record)) }, "Edit"),
         button("Delete", {
           title: `Delete ${name}?`,
-          go: "Delete",
+          confirmLabel: "Delete",
           harmful: true,
-          isGone: true,
-          says: `The key is only deleted if it still has version ${record.version}.`,
+          closesDetails: true,
+          description: `The key is only deleted if it still has version ${record.version}.`,
           call: "kv:delete",
           message: () => ({ key: name, expect: { mod_revision: record.mod_revision } }),
           shell: command("del", ["--if-revision", record.mod_revision], [name]),
@@ -265,8 +270,8 @@ const key = {
         ? [
             h("h3", {}, "Earlier versions"),
             old.map((before, at) =>
-              folded(before.mod_revision, `Version ${count(before.version)}, and the change after it`, () =>
-                diff(shown(before), shown(records[at])),
+              collapsible(before.mod_revision, `Version ${count(before.version)}, and the change after it`, () =>
+                diff(valueText(before), valueText(records[at])),
               ),
             ),
           ]
@@ -283,19 +288,19 @@ const bytes = {
   draw: ({ record }) => [
     facts([
       ["Version", count(record.version)],
-      ["Revision", copied(record.mod_revision)],
+      ["Revision", copyButton(record.mod_revision)],
     ]),
     secret(record.value, record.value_bytes),
   ],
 };
 
-const shown = ({ value, value_bytes: bytes }) => value ?? bytes;
+const valueText = ({ value, value_bytes: bytes }) => value ?? bytes;
 
 const base64 = text => btoa(Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join(""));
 
 /**
- * The value as text for a text box, and a function that converts it back. Text boxes only support
- * one kind of line break, so other values are edited as base64.
+ * Converts a value to text for a text box, and returns a function that converts it back. A text box
+ * supports only one kind of line break, so values that mix them are edited as base64.
  */
 function editable({ value, value_bytes: bytes }) {
   const asBytes = { back: text => ({ value_bytes: text.trim() }) };
@@ -317,13 +322,14 @@ function editable({ value, value_bytes: bytes }) {
 }
 
 /**
- * Longer values would make the command unreadable, so they become base64. So do values with a zero
- * byte, which arguments cannot contain, and `-`, which means standard input.
+ * The longest value that a copyable command contains literally; longer ones are encoded as base64.
+ * So are values with a zero byte, which arguments cannot contain, and `-`, which means standard
+ * input.
  */
 const TYPED_MAX = 2_000;
 /**
- * Even longer values must come from a file: updating the command after each key press takes too
- * long.
+ * Above this length, the copyable command reads the value from a file, because rebuilding the
+ * command after each key press would be too slow.
  */
 const PASTED_MAX = 20_000;
 
@@ -339,18 +345,18 @@ function put(key, flags, { value, value_bytes: bytes }) {
  * The dialog that edits a value. If the key changes meanwhile, the dialog keeps the text, and shows
  * the difference before the user can save again.
  */
-function edited(first) {
+function editDialog(first) {
   const { text, back, hint } = editable(first);
   let current = first;
   const exists = () => current.version !== "0";
   return {
     title: `Edit ${first.key}`,
-    go: "Save",
+    confirmLabel: "Save",
     wide: true,
-    says: hint,
+    description: hint,
     fields: { text: { label: "Value", value: text, type: "lines", required: false } },
     call: "kv:put",
-    // Keep the session, so that the key still ends with its owner.
+    // Keep the session, so that the key is still deleted when its session ends.
     message: ({ text }) => ({
       key: first.key,
       session: current.session,
@@ -369,9 +375,9 @@ function edited(first) {
     refused(error, { text }) {
       if (error.code === "SESSION_EXPIRED") {
         current = { ...current, session: "0" };
-        const says =
+        const description =
           "The session of this key has ended, so the key was deleted. Save creates it again without a session.";
-        return h("p", { role: "alert" }, says);
+        return h("p", { role: "alert" }, description);
       }
       if (error.code !== "CONFLICT") return null;
       current = error.current ?? { version: "0", value: "", session: first.session };
@@ -385,7 +391,7 @@ function edited(first) {
             ? `The key has changed meanwhile and now has version ${count(current.version)}. Save replaces it with your text:`
             : "The key was deleted meanwhile. Save creates it again.",
         ),
-        diff(shown(current), shown(back(text))),
+        diff(valueText(current), valueText(back(text))),
       );
     },
   };
@@ -408,15 +414,15 @@ const config = {
     const before = chosen && Number(number) > 1 ? await read(String(BigInt(number) - 1n)).catch(() => null) : null;
     return { current, history, chosen: chosen?.version, before: before?.version };
   },
-  draw({ current, history, chosen, before }, where) {
-    const key = where.name;
+  draw({ current, history, chosen, before }, route) {
+    const key = route.name;
     const candidate = history.candidate_version;
     const at = current.version?.version ?? "0";
-    const publish = (text, verb, message, says, fields, line) =>
+    const publish = (text, verb, message, description, fields, line) =>
       button(text, {
         title: `${text}: ${key}?`,
-        go: text,
-        says,
+        confirmLabel: text,
+        description,
         fields,
         call: `configs:${verb}`,
         message,
@@ -480,7 +486,7 @@ const config = {
               h(
                 "a",
                 {
-                  href: to(where, { tab: version.version }),
+                  href: to(route, { tab: version.version }),
                   "aria-current": version.version === chosen?.version ? "true" : null,
                 },
                 `Version ${count(version.version)}`,
@@ -499,7 +505,7 @@ const config = {
           ],
           ["By", version => version.author],
           ["Comment", version => version.comment],
-          ["When", version => Number(version.time_ms) > 0 && exactly(version.time_ms)],
+          ["When", version => Number(version.time_ms) > 0 && exactTime(version.time_ms)],
         ],
         empty: "No versions.",
       }),
@@ -507,7 +513,9 @@ const config = {
         ? [
             h("h3", {}, `Version ${count(chosen.version)}`),
             secret(chosen.content, chosen.content_bytes, "content"),
-            before ? folded(`changed ${chosen.version}`, "Show changes", () => diff(text(before), text(chosen))) : null,
+            before
+              ? collapsible(`changed ${chosen.version}`, "Show changes", () => diff(text(before), text(chosen)))
+              : null,
             chosen.version !== at
               ? publish(
                   "Roll back",
@@ -537,11 +545,11 @@ const counter = {
   load: ({ name }) => get("counters", { name }),
   draw: ({ counter }) => [
     h("p", { class: "lead" }, "The value is ", h("strong", {}, count(counter.value)), "."),
-    facts([["Revision", copied(counter.revision)]]),
+    facts([["Revision", copyButton(counter.revision)]]),
     button("Set value", {
       title: `Set ${counter.name}?`,
-      go: "Set value",
-      says: `This only works while the value is still ${counter.value}.`,
+      confirmLabel: "Set value",
+      description: `This only works while the value is still ${counter.value}.`,
       fields: { value: { label: "Value", type: "number", value: counter.value } },
       call: "counters:set",
       message: ({ value }) => ({ name: counter.name, value, expect: { revision: counter.revision } }),
@@ -562,7 +570,7 @@ const sequence = {
 const pool = {
   title: "Pool",
   load: ({ name }) => get("pools", { name, limit: LIMIT }),
-  draw({ pool, holds, waiters }, where) {
+  draw({ pool, holds, waiters }, route) {
     const { name } = pool;
     return [
       h(
@@ -575,14 +583,14 @@ const pool = {
         { class: "buttons" },
         button("Add units", {
           title: `Add units to ${name}?`,
-          go: "Add",
+          confirmLabel: "Add",
           fields: { quantity: { label: "Number of units", type: "number", value: 1 } },
           call: "pools:restock",
           message: ({ quantity }) => ({ name, quantity }),
         }),
       ),
       h("h3", {}, "Holds"),
-      sorted(where, {
+      sortableTable(route, {
         age: "age_ms",
         states: hold => [[{ HELD: "held", CONFIRMED: "done" }[hold.state] ?? "over", hold.state.toLowerCase()]],
         more: holds.length === LIMIT,
@@ -592,7 +600,7 @@ const pool = {
         key: hold => hold.id,
         columns: [
           ["By", hold => hold.owner_id || `hold ${hold.id}`],
-          counted("Units", "quantity"),
+          numberColumn("Units", "quantity"),
           ["For", hold => since(hold.age_ms), null, "age_ms"],
           ["Lease", hold => hold.state === "HELD" && left(hold.left_ms)],
           [
@@ -601,9 +609,9 @@ const pool = {
               hold.state === "HELD" &&
               button("Cancel", {
                 title: `Cancel hold ${hold.id} of ${name}?`,
-                go: "Cancel hold",
+                confirmLabel: "Cancel hold",
                 harmful: true,
-                says: "Its units become available immediately.",
+                description: "Its units become available immediately.",
                 call: "reservations:cancel",
                 message: () => ({ pool: name, id: hold.id, token: hold.token }),
               }),
@@ -629,25 +637,25 @@ const pool = {
             }),
           ]
         : null,
-      shell(calling("pools:get", { name })),
+      shell(callCommand("pools:get", { name })),
     ];
   },
 };
 
 const node = {
-  title: "Node",
+  title: "Znode",
   load: ({ name }) => get("nodes", { path: name }),
   draw: ({ node }) => [
     facts([
       ["Version", count(node.version)],
-      ["Changed", node.changed_ms !== "0" && exactly(node.changed_ms)],
+      ["Changed", node.changed_ms !== "0" && exactTime(node.changed_ms)],
       ["Children", children(node.path, count(node.children))],
       ["Ends with", endsWith(node)],
       ["ACL", node.acl.join(", ")],
     ]),
     secret(node.data, node.data_bytes),
-    shell(calling("nodes:get", { path: node.path })),
+    shell(callCommand("nodes:get", { path: node.path })),
   ],
 };
 
-export const things = { key, bytes, config, counter, sequence, pool, node };
+export const detailViews = { key, bytes, config, counter, sequence, pool, node };

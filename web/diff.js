@@ -2,7 +2,10 @@
 
 import { h } from "./dom.js";
 
-/** Comparing takes the product of both lengths. Longer texts are shown completely instead. */
+/**
+ * Diffing costs the product of the two line counts. Above the square of this limit, both texts are
+ * displayed in full instead.
+ */
 const LINES_MAX = 2_000;
 const AROUND = 3;
 

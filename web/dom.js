@@ -25,8 +25,8 @@ export function h(tag, props = {}, ...children) {
 }
 
 /**
- * Makes `old` look like `next`. Elements that are in both are kept, with their focus, selection and
- * clicks.
+ * Updates the DOM node `old` to match `next`. Elements that exist in both are reused, which
+ * preserves focus, selection and clicks in progress.
  */
 export function patch(old, next) {
   if (old.nodeName !== next.nodeName || old.key !== next.key) return old.replaceWith(next);
@@ -34,12 +34,11 @@ export function patch(old, next) {
     if (old.data !== next.data) old.data = next.data;
     return;
   }
-  // A clock for the same moment updates itself.
+  // Keep a `<time>` element that refers to the same instant: a timer updates its text.
   if (old.clock && next.clock?.how === old.clock.how && Math.abs(next.clock.at - old.clock.at) < 1_000) return;
   for (const name of Object.keys(old.own ?? {})) if (!(name in next.own)) old[name] = null;
   Object.assign(old, (old.own = next.own ?? {}));
-  // Text that people type and parts that they open stay until the view removes them or has a new
-  // value.
+  // Preserve typed text and expanded sections until the view removes them or supplies a new value.
   if (old.hasAttribute("data-keep") && next.hasAttribute("data-keep")) {
     if (old.given !== next.given) old.value = old.given = next.given;
     return;
@@ -59,7 +58,7 @@ function patchChildren(old, next) {
   const known = new Map([...old.childNodes].filter(child => child.key !== undefined).map(child => [child.key, child]));
   let at = old.firstChild;
   for (const child of [...next.childNodes]) {
-    while (at && at.key !== undefined && !wanted.has(at.key)) at = removed(at);
+    while (at && at.key !== undefined && !wanted.has(at.key)) at = removeAndAdvance(at);
     const match = child.key === undefined ? (at?.key === undefined ? at : null) : known.get(child.key);
     if (!match) {
       old.insertBefore(child, at);
@@ -69,16 +68,16 @@ function patchChildren(old, next) {
     else old.insertBefore(match, at);
     patch(match, child);
   }
-  while (at) at = removed(at);
+  while (at) at = removeAndAdvance(at);
 }
 
-function removed(node) {
+function removeAndAdvance(node) {
   const next = node.nextSibling;
   node.remove();
   return next;
 }
 
-// ---- Time: the clock of the server, because that of the browser may be wrong ----
+// ---- Time, based on the server's clock, because the browser's may be wrong ----
 
 let offset = Date.now() - performance.now();
 
@@ -115,24 +114,27 @@ const WORDS = {
   in: ms => (ms >= 0 ? "now" : `in ${span(-ms)}`),
 };
 
-/** Creating a format takes longer than using it a hundred times. */
+/** Cached, because creating a formatter costs more than using it a hundred times. */
 const EXACT = new Intl.DateTimeFormat(undefined, { dateStyle: "medium", timeStyle: "long" });
 
 /**
  * Date and time in the reader's time zone. The zone is included, because people send such times to
  * others.
  */
-export function exactly(unixMs) {
+export function exactTime(unixMs) {
   const date = new Date(Number(unixMs));
   return Number.isNaN(date.getTime()) ? "" : EXACT.format(date);
 }
 
-/** Includes the exact time after `showExact`, for readers who cannot hover with a mouse. */
+/**
+ * A relative time as text. After `showExact`, it includes the exact time, for users who cannot
+ * hover with a mouse.
+ */
 const timeText = ({ at, how }) =>
-  WORDS[how](now() - at) + (document.body.classList.contains("exact") ? ` (${exactly(at)})` : "");
+  WORDS[how](now() - at) + (document.body.classList.contains("exact") ? ` (${exactTime(at)})` : "");
 
 const clock = (at, how) =>
-  h("time", { clock: { at, how }, title: exactly(at), onclick: showExact }, timeText({ at, how }));
+  h("time", { clock: { at, how }, title: exactTime(at), onclick: showExact }, timeText({ at, how }));
 
 function update(time) {
   const text = timeText(time.clock);
@@ -145,35 +147,38 @@ export function showExact() {
   document.querySelectorAll("time").forEach(update);
 }
 
-/** Clocks: how long ago something happened, how long it has lasted, and how much time is left. */
+/**
+ * Self-updating times: how long ago something happened, how long it has lasted, and how much time
+ * remains.
+ */
 export const ago = ms => clock(now() - Number(ms), "ago");
 export const since = ms => clock(now() - Number(ms), "for");
 export const left = ms => clock(now() + Number(ms), "left");
 const TIME_OF_DAY = new Intl.DateTimeFormat(undefined, { timeStyle: "medium" });
 /** A past moment, in milliseconds since 1970: its time of day, and how long ago it was. */
 export const when = unixMs => [`${TIME_OF_DAY.format(Number(unixMs))} `, h("small", {}, clock(Number(unixMs), "ago"))];
-/** How long until a moment, in milliseconds since 1970. */
+/** A self-updating countdown to a time, given in milliseconds since 1970. */
 export const moment = unixMs => clock(Number(unixMs), "in");
 
 /**
- * Visible clocks are updated every second. Of the others, only one in this many is, because a new
- * layout of a long table takes time.
+ * Visible times are updated every second, and off-screen times only once in this many seconds,
+ * because laying out a long table is slow.
  */
-const HIDDEN_PART = 10;
-let turn = 0;
+const OFFSCREEN_PERIOD = 10;
+let tick = 0;
 
 setInterval(() => {
   if (document.hidden) return;
-  turn = (turn + 1) % HIDDEN_PART;
+  tick = (tick + 1) % OFFSCREEN_PERIOD;
   const isVisible = time => {
-    // Measuring a part that the browser has skipped would force its layout. Old browsers lack this
-    // call.
+    // Measuring an element that the browser has skipped would force its layout. Old browsers lack
+    // `checkVisibility`.
     if (time.checkVisibility?.({ contentVisibilityAuto: true }) === false) return false;
     const { top, bottom } = time.getBoundingClientRect();
     return bottom >= 0 && top <= innerHeight;
   };
   [...document.querySelectorAll("time")]
-    .filter((time, at) => at % HIDDEN_PART === turn || isVisible(time))
+    .filter((time, at) => at % OFFSCREEN_PERIOD === tick || isVisible(time))
     .forEach(update);
 }, 1_000);
 
@@ -198,13 +203,13 @@ const GROUPED = new Intl.NumberFormat("en");
 export const count = number => GROUPED.format(BigInt(number ?? 0));
 
 /** `1 lock`, `3 locks`. */
-export const several = (number, one, many = `${one}s`) => `${count(number)} ${Number(number) === 1 ? one : many}`;
+export const plural = (number, one, many = `${one}s`) => `${count(number)} ${Number(number) === 1 ? one : many}`;
 
 /** The verb form for a number: `verb(1, "wait")` is `waits`. */
 export const verb = (number, many, one = `${many}s`) => (Number(number) === 1 ? one : many);
 
-/** Text that is copied by a click: tokens, ids, commands. */
-export function copied(text, label = text) {
+/** A button that copies its text when clicked, for tokens, ids and commands. */
+export function copyButton(text, label = text) {
   const copy = event => {
     const button = event.currentTarget;
     toClipboard(String(text));
@@ -233,17 +238,20 @@ function select(text) {
 
 /** Spaces, invisible characters, and characters that change the direction of the text. */
 const ODD = /[\s\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
-/** Some languages and emoji need these. */
+/** Zero-width joiners are not marked as invisible, because some languages and emoji need them. */
 const JOINERS = "\u200c\u200d";
 
-/** Shows a name so that two different names never look the same. The text itself is not changed. */
-export function spelled(name) {
+/**
+ * Renders a name with its invisible characters marked, so that different names never appear
+ * identical. The text itself is not changed.
+ */
+export function drawName(name) {
   const parts = [];
   let at = 0;
   for (const { 0: char, index } of name.matchAll(ODD)) {
     // HTML only drops spaces at the ends and after other spaces.
-    const isShown = char === " " && /\S/.test(name[index - 1] ?? " ") && index < name.length - 1;
-    if (isShown || JOINERS.includes(char)) continue;
+    const isPlainSpace = char === " " && /\S/.test(name[index - 1] ?? " ") && index < name.length - 1;
+    if (isPlainSpace || JOINERS.includes(char)) continue;
     const code = char.codePointAt(0).toString(16).toUpperCase().padStart(4, "0");
     parts.push(
       name.slice(at, index),
@@ -259,20 +267,20 @@ export function link(kind, name, text = name, more = {}) {
   return h(
     "a",
     { href, "aria-current": href === location.hash ? "true" : null, ...more },
-    text === "" ? "(no name)" : text === name ? spelled(text) : text,
+    text === "" ? "(no name)" : text === name ? drawName(text) : text,
   );
 }
 
-/** Whether a field of the address is for the details; the others are for the list. */
-export const isOfThing = field => /^(kind|name|at|tab|reason|jobs|holds)\b/.test(field);
+/** Whether a URL parameter belongs to the details pane. All other parameters belong to the list. */
+export const isDetailParam = field => /^(kind|name|at|tab|reason|jobs|holds)\b/.test(field);
 
 /**
- * The address of a thing beside the current list, or of the list alone. Names are in the fragment,
- * which browsers do not send, so no proxy can change them.
+ * The URL that opens an object's details beside the current list, or the URL of the list alone.
+ * Names go in the fragment, which browsers do not send, so no proxy can change them.
  */
 export function address(kind, name) {
   const fields = new URLSearchParams(location.hash.split("?")[1] ?? "");
-  [...fields.keys()].filter(isOfThing).forEach(field => fields.delete(field));
+  [...fields.keys()].filter(isDetailParam).forEach(field => fields.delete(field));
   if (kind) {
     fields.set("kind", kind);
     fields.set("name", name);
@@ -281,17 +289,17 @@ export function address(kind, name) {
 }
 
 /**
- * A section that is created when it is opened, and not updated afterwards. So its `key` must change
- * with its content.
+ * A collapsible section whose content is created when it is first opened and never updated. Its
+ * `key` must therefore change whenever its content does.
  */
-export function folded(key, summary, make) {
+export function collapsible(key, summary, make) {
   const fill = ({ target }) => target.open && target.children.length === 1 && target.append(make());
   return h("details", { key, "data-keep": true, ontoggle: fill }, h("summary", {}, summary));
 }
 
 export const state = (tone, text) => h("span", { class: `state ${tone}` }, text);
 
-/** A list of names with their values, without empty ones. */
+/** A description list of name-value pairs. Pairs with an empty value are omitted. */
 export function facts(pairs) {
   const given = pairs.filter(([, value]) => value !== null && value !== undefined && value !== "" && value !== false);
   return h(
@@ -306,28 +314,32 @@ export function facts(pairs) {
 /** The rows of each table as they were last drawn. */
 const drawn = new Map();
 
-/** Users see the result of their own change at once: tables are not frozen until this time. */
+/**
+ * Tables are not frozen until this time, so that users see the result of their own change
+ * immediately.
+ */
 let changedUntil = 0;
 addEventListener("changed", () => {
   changedUntil = performance.now() + 2_000;
 });
 
 /**
- * A table whose rows do not move while the pointer is over it or the focus is in it: a button above
- * it shows new rows. `columns` are pairs of a heading and a function of a row; a third item `less`
- * hides the column on small screens. `key` identifies a row. `empty` is shown if there are no rows.
- * `heading` can draw the heading of a column.
+ * A table whose rows do not move while it is hovered or focused; a button above it reveals new
+ * rows. Each of `columns` is a heading and a function that renders a row's cell; a third item
+ * `less` hides the column on small screens. `key` identifies a row. `empty` is displayed if there
+ * are no rows. `heading` can render a custom column heading.
  */
 export function table({ id, columns, rows, key, empty, label, heading = () => null }) {
   const byKey = new Map(rows.map(row => [key(row), row]));
-  const shown = document.getElementById(id);
+  const element = document.getElementById(id);
   const before = drawn.get(id);
-  // Another filter or page replaces the rows at once, except during a click, which must end on the
-  // row where it began. A new table is not in the document yet, so both addresses are stored.
-  const places = { list: address(), open: location.hash };
-  const part = shown?.closest("#open") ? "open" : "list";
-  const isSame = before?.places[part] === places[part] && shown?.matches(":hover, :focus-within");
-  const isFrozen = Boolean(before && performance.now() > changedUntil && (isSame || shown?.matches(":active")));
+  // Changing the filter or page replaces the rows immediately, except during a click, which must
+  // end on the row where it began. A new table is not in the document yet, so its pane is unknown
+  // and the URLs of both panes are stored.
+  const urls = { list: address(), open: location.hash };
+  const part = element?.closest("#open") ? "open" : "list";
+  const isSame = before?.urls[part] === urls[part] && element?.matches(":hover, :focus-within");
+  const isFrozen = Boolean(before && performance.now() > changedUntil && (isSame || element?.matches(":active")));
   let order = [...byKey.keys()];
   let fresh = 0;
   if (isFrozen) {
@@ -338,7 +350,7 @@ export function table({ id, columns, rows, key, empty, label, heading = () => nu
     ...(isFrozen ? before.rows : []),
     ...[...byKey].filter(([name]) => !isFrozen || before.rows.has(name)),
   ]);
-  drawn.set(id, { order, rows: all, places: isFrozen ? before.places : places });
+  drawn.set(id, { order, rows: all, urls: isFrozen ? before.urls : urls });
   if (!order.length && !fresh) return h("div", { key: id, class: "empty" }, empty);
   // On small screens a row is a block, and each cell shows its own heading.
   const cells = row => columns.map(([name, cell, rank]) => h("td", { "data-label": name, class: rank }, cell(row)));

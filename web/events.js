@@ -1,30 +1,33 @@
-// What happened, to everything or to the selected things and people.
+// The Events section: recent changes, optionally filtered by kind, name and actor.
 //
-// Locks have a history of their own, which also says who acted. For other things, the page reads
-// the changes that the member keeps for watches. It polls instead of keeping streams open, because
+// Locks have their own history, which also records who acted. For other objects, the page reads the
+// changes that the member retains for watches. It polls instead of keeping streams open, because
 // browsers limit connections, and it shows the size of values instead of their content.
 
 import { count, h, link, size, state, table, when } from "./dom.js";
 import { choice, filter, hidden, top } from "./lists.js";
 import { eventState, holder } from "./locks.js";
-import { isRoot, seen, sees } from "./rights.js";
+import { isRoot, readPermissions, mayReadAll } from "./permissions.js";
 import { all, changes, cluster } from "./server.js";
 
 export const title = "Events";
 
-const SHOWN = 200;
+const ROWS_MAX = 200;
 /**
  * How far back the list begins, in revisions and for locks in milliseconds. The second number is
  * only used if the first one does not fill the list.
  */
 const PAST_REVISIONS = [500, 10_000];
 const PAST_MS = [60_000, 7 * 86_400_000];
-/** The limits for the changes in one response, and for the responses that cover the past. */
+/** The maximum number of changes in one response, and of polls for loading past changes. */
 const POLL_EVENTS = 1_000;
 const POLLS_MAX = 30;
-/** Two reads of the history of locks overlap, because a request takes time. */
+/**
+ * Consecutive reads of the lock history overlap by this many milliseconds, because a request takes
+ * time.
+ */
 const OVERLAP = 10_000;
-/** The kinds, each with its name for people and the kind of right that it needs. */
+/** For each kind of object, its display name and the kind of permission needed to read it. */
 const KINDS = {
   key: ["keys", "keys"],
   lock: ["locks", "locks"],
@@ -35,25 +38,27 @@ const KINDS = {
   sequence: ["sequences", "counters"],
   pool: ["pools", "pools"],
 };
-/** Only these kinds store who acted. */
-const PERSONAL = ["lock", "session", "config"];
+/** The kinds of objects that record who made a change. */
+const KINDS_WITH_ACTOR = ["lock", "session", "config"];
 
-let shown = { filter: null };
+let cache = { filter: null };
 
-export async function load({ of = "", prefix = "", who = "" }) {
-  const filter = JSON.stringify([of, prefix, who]);
-  if (shown.filter !== filter) shown = { filter, sources: {} };
-  const { sources } = shown;
+export async function load({ of = "", prefix = "", actor = "" }) {
+  const filter = JSON.stringify([of, prefix, actor]);
+  if (cache.filter !== filter) cache = { filter, sources: {} };
+  const { sources } = cache;
   // Sessions have no names that a prefix could match.
-  const kinds = (who ? PERSONAL : Object.keys(KINDS)).filter(kind =>
+  const kinds = (actor ? KINDS_WITH_ACTOR : Object.keys(KINDS)).filter(kind =>
     of ? kind === of : !prefix || kind !== "session",
   );
   const reads = kinds.flatMap(kind => {
     const right = KINDS[kind][1];
-    // Users who may only read some prefixes watch those.
-    const parts = sees(right, prefix) ? [prefix] : seen(right, prefix).flatMap(one => one.prefix || []);
+    // For a user who may read only some prefixes, watch each of those prefixes.
+    const parts = mayReadAll(right, prefix)
+      ? [prefix]
+      : readPermissions(right, prefix).flatMap(one => one.prefix || []);
     return parts.map(prefix => {
-      const source = (sources[`${kind} ${prefix}`] ??= { kind, prefix, who: who.toLowerCase(), rows: [] });
+      const source = (sources[`${kind} ${prefix}`] ??= { kind, prefix, actor: actor.toLowerCase(), rows: [] });
       return kind === "lock" ? readLocks(source) : readChanges(source);
     });
   });
@@ -62,11 +67,12 @@ export async function load({ of = "", prefix = "", who = "" }) {
   return { rows: newest(read.flatMap(source => source.rows)), missed: read.some(source => source.missed) };
 }
 
-const newest = rows => rows.sort((a, b) => b.at - a.at || b.revision - a.revision || b.index - a.index).slice(0, SHOWN);
+const newest = rows =>
+  rows.sort((a, b) => b.at - a.at || b.revision - a.revision || b.index - a.index).slice(0, ROWS_MAX);
 
-/** Adds the rows that match the person. Reads overlap, so a row may already be there. */
+/** Adds the rows that match the actor filter. Reads overlap, so duplicate rows are dropped. */
 function add(source, rows) {
-  const matches = row => !source.who || row.people?.join("\n").toLowerCase().includes(source.who);
+  const matches = row => !source.actor || row.people?.join("\n").toLowerCase().includes(source.actor);
   source.rows = newest([...new Map([...source.rows, ...rows.filter(matches)].map(row => [row.key, row])).values()]);
 }
 
@@ -76,7 +82,7 @@ async function readLocks(source) {
     const { rows, more } = await all("locks", { prefix: source.prefix, history_ms: ms });
     source.missed ||= Boolean(more);
     add(source, rows.flatMap(lockRows));
-    if (source.rows.length === SHOWN) break;
+    if (source.rows.length === ROWS_MAX) break;
   }
   source.readAt = began;
 }
@@ -89,8 +95,8 @@ const lockRows = ({ name, events }) =>
     index,
     kind: "lock",
     name,
-    what: () => eventState(event),
-    who: () => holder(event),
+    action: () => eventState(event),
+    actor: () => holder(event),
     people: [...Object.values(event.metadata), event.owner_id, event.detail],
     details: [`token ${event.token}`, event.detail].filter(Boolean).join(" · "),
   }));
@@ -98,7 +104,7 @@ const lockRows = ({ name, events }) =>
 async function readChanges(source) {
   if (source.resume !== undefined) {
     const { resume, isFull } = await poll(source, { resume: source.resume });
-    // Changes come faster than the page can read them: skip to the new ones.
+    // If changes arrive faster than the page can read them, skip to the newest.
     source.missed ||= isFull;
     source.resume = isFull ? "" : resume;
     return;
@@ -109,7 +115,7 @@ async function readChanges(source) {
     read = await poll(source, { revision: Math.max(1, end - past) });
     for (let polls = 0; polls < POLLS_MAX && read.revision < end; polls += 1)
       read = await poll(source, { resume: read.resume });
-    if (source.rows.length === SHOWN || end <= past) break;
+    if (source.rows.length === ROWS_MAX || end <= past) break;
   }
   source.resume = read.resume;
 }
@@ -117,10 +123,10 @@ async function readChanges(source) {
 /** Reads the next changes. With an empty `resume`, it only finds the newest position. */
 async function poll(source, from) {
   const { kind, prefix } = source;
-  // Only the previous state of a session that has ended says whose it was.
-  const what = kind === "key" ? { key: prefix } : kind === "session" ? { kind, prev: true } : { kind, name: prefix };
+  // Request the previous state, because only that identifies the owner of an ended session.
+  const target = kind === "key" ? { key: prefix } : kind === "session" ? { kind, prev: true } : { kind, name: prefix };
   try {
-    const { events, resume, header } = await changes({ ...what, ...from, prefix: true, brief: true, wait_ms: 1 });
+    const { events, resume, header } = await changes({ ...target, ...from, prefix: true, brief: true, wait_ms: 1 });
     add(source, events.filter(event => event.type === "PUT" || event.type === "DELETE").map(changeRow));
     const isFull = events.length >= POLL_EVENTS || events.some(event => event.type === "RESYNC_REQUIRED");
     return { resume, isFull, revision: Number(header.revision) };
@@ -130,7 +136,7 @@ async function poll(source, from) {
   }
 }
 
-/** Words for the two types of changes. */
+/** The labels for a put and a delete. */
 const words = kind => (kind === "session" ? ["began", "ended"] : ["changed", "deleted"]);
 
 function changeRow({ type, revision, index, kind, name, record, facts, prev_facts: before, unix_ms: at }) {
@@ -151,8 +157,8 @@ function changeRow({ type, revision, index, kind, name, record, facts, prev_fact
     index,
     kind: record ? "key" : kind,
     name: record ? (record.key ?? record.key_bytes) : name,
-    what: () => (type === "PUT" ? state("held", words(kind)[0]) : state("over", words(kind)[1])),
-    who: () => (isSession ? holder({ session: name, session_name: known.name, metadata }) : known.author),
+    action: () => (type === "PUT" ? state("held", words(kind)[0]) : state("over", words(kind)[1])),
+    actor: () => (isSession ? holder({ session: name, session_name: known.name, metadata }) : known.author),
     people: [...Object.values(metadata), known.name, known.author],
     details: details.join(" · "),
   };
@@ -163,19 +169,19 @@ const linked = ({ kind, name }) => link(kind, kind === "service" ? name.slice(0,
 
 const note = text => h("p", { key: text, class: "quiet" }, text);
 
-export function draw({ rows, missed }, where) {
-  const { of = "", prefix = "", who } = where;
+export function draw({ rows, missed }, route) {
+  const { of = "", prefix = "", actor } = route;
   const kinds = { "": "everything" };
   for (const kind in KINDS) kinds[kind] = KINDS[kind][0];
   return [
     top(
       title,
-      choice(where, "Show", "of", kinds),
-      filter(where, "Names that begin with"),
-      filter(where, "Host, command or user", "who"),
+      choice(route, "Show", "of", kinds),
+      filter(route, "Names that begin with"),
+      filter(route, "Host, command or user", "actor"),
     ),
     isRoot() ? null : note("Only changes that you may see are shown."),
-    who ? note("Only locks, sessions and settings store who acted. The audit log has all changes.") : null,
+    actor ? note("Only locks, sessions and settings store who acted. The audit log has all changes.") : null,
     missed ? note("There are too many changes to show all of them. Use a filter to see fewer.") : null,
     table({
       id: "events",
@@ -185,15 +191,15 @@ export function draw({ rows, missed }, where) {
       columns: [
         // A member does not know when changes before its own start happened.
         ["When", row => (row.at ? when(row.at) : "earlier")],
-        ["What", row => row.what()],
+        ["What", row => row.action()],
         ["Kind", row => row.kind, "less"],
         ["Name", linked],
-        ["Who", row => row.who()],
+        ["Who", row => row.actor()],
         ["Details", row => row.details],
       ],
       empty:
         (Object.hasOwn(KINDS, of) && hidden(KINDS[of][1], prefix)) || "No recent changes. New ones will appear here.",
     }),
-    rows.length === SHOWN ? note(`These are the newest ${count(SHOWN)}. Use a filter to see older ones.`) : null,
+    rows.length === ROWS_MAX ? note(`These are the newest ${count(ROWS_MAX)}. Use a filter to see older ones.`) : null,
   ];
 }

@@ -1,8 +1,8 @@
-// Pictures: timelines with one row per client, and charts of the last minutes.
+// Graphics: timelines with one row per client, and charts of the last few minutes.
 
 import { h, now, span } from "./dom.js";
 
-/** Steps of the time axis: durations that people count in. */
+/** Round durations that can serve as the tick interval of a time axis. */
 const STEPS = [1, 2, 5, 10, 20, 30, 60, 120, 300, 600, 1_200, 1_800, 3_600, 7_200, 10_800, 21_600, 43_200, 86_400].map(
   seconds => 1_000 * seconds,
 );
@@ -57,29 +57,32 @@ export function lanes(rows, label) {
   );
 }
 
-/** The member reports every five seconds. After a longer pause the line has a gap. */
+/**
+ * The member sends its status every five seconds. A longer pause than this appears as a gap in the
+ * chart.
+ */
 const GAP = 12_000;
 
 const TIME = new Intl.DateTimeFormat(undefined, { timeStyle: "medium", hourCycle: "h23" });
 
 /**
- * A line chart with its newest value in words. `value` takes a number or null from a figure, which
- * also has its time, `at`.
+ * A line chart, captioned with its newest value. `value` extracts a number or null from a sample,
+ * and each sample has its time in `at`.
  */
 export function chart(title, all, value, words) {
   const end = now();
   const begin = Math.min(all[0]?.at ?? end, end - 60_000);
   const x = at => ((100 * (at - begin)) / (end - begin)).toFixed(2);
-  const figures = all.filter(one => value(one) !== null);
-  const highest = Math.max(...figures.map(value), 1e-9);
+  const samples = all.filter(one => value(one) !== null);
+  const highest = Math.max(...samples.map(value), 1e-9);
   const parts = [];
-  figures.forEach((one, place) => {
+  samples.forEach((one, index) => {
     const point = [x(one.at), (31 - (28 * value(one)) / highest).toFixed(1)];
-    // The first point is there twice, so that a single one is drawn as a dot.
-    if (!place || one.at - figures[place - 1].at > GAP) parts.push([point]);
+    // The first point of a segment is added twice, so that a lone point is drawn as a dot.
+    if (!index || one.at - samples[index - 1].at > GAP) parts.push([point]);
     parts.at(-1).push(point);
   });
-  const newest = end - figures.at(-1)?.at < GAP ? words(value(figures.at(-1))) : "no data";
+  const newest = end - samples.at(-1)?.at < GAP ? words(value(samples.at(-1))) : "no data";
   const step = STEPS.find(step => (end - begin) / step <= LINES_MAX) ?? end - begin;
   const ticks = [];
   for (let at = Math.ceil(begin / step) * step; at < end; at += step) ticks.push(at);
@@ -89,7 +92,7 @@ export function chart(title, all, value, words) {
     h(
       "figcaption",
       {},
-      h("span", {}, title, figures.length ? h("small", {}, `peak ${words(highest)}`) : null),
+      h("span", {}, title, samples.length ? h("small", {}, `peak ${words(highest)}`) : null),
       h("strong", {}, newest),
     ),
     h(

@@ -1,30 +1,31 @@
-// Parts of long lists: order, filters, pages, and notes about names that the user may not see.
+// Building blocks for long lists: sorting, filters, pagination, and notices about names that the
+// user may not see.
 
-import { count, h, left, spelled, state, table } from "./dom.js";
-import { ASK, grant } from "./question.js";
-import { KINDS, names, seen, sees } from "./rights.js";
+import { count, h, left, drawName, state, table } from "./dom.js";
+import { ASK_ADMIN, grant } from "./dialog.js";
+import { KINDS, names, readPermissions, mayReadAll } from "./permissions.js";
 
-/** The address of the same view with some fields changed. */
-export const to = (where, changes) => {
+/** The URL of the current view with some parameters changed. */
+export const to = (route, changes) => {
   // A position in a list is only valid for its order and filters.
-  const kept = Object.entries(where).filter(([field]) => !field.endsWith(".from"));
-  const { place, ...fields } = { ...Object.fromEntries(kept), ...changes };
+  const kept = Object.entries(route).filter(([field]) => !field.endsWith(".from"));
+  const { section, ...fields } = { ...Object.fromEntries(kept), ...changes };
   const query = new URLSearchParams(Object.entries(fields).filter(([, value]) => value));
-  return `#${place}${query.size ? `?${query}` : ""}`;
+  return `#${section}${query.size ? `?${query}` : ""}`;
 };
 
 export const top = (title, ...more) => h("header", { class: "top" }, h("h1", {}, title), more);
 
 /**
- * A text box for one field of the address. It applies when the user presses Enter or leaves it, and
- * goes back to the first page; `page` is the field with the page.
+ * A text box bound to one URL parameter. The filter applies when the user presses Enter or leaves
+ * the box, and resets the list to its first page; `page` names the pagination parameter.
  */
-export function filter(where, label, field = "prefix", page = "after") {
+export function filter(route, label, field = "prefix", page = "after") {
   const set = ({ target }) => {
-    // The user may have left the box by a click on a link without this filter, which then clears
-    // the box.
+    // Record the typed text, so that the box is cleared if the user left it by clicking a link
+    // without this filter.
     target.given = target.value;
-    location.hash = to(where, { [field]: target.value, [page]: "" });
+    location.hash = to(route, { [field]: target.value, [page]: "" });
   };
   return h(
     "label",
@@ -33,7 +34,7 @@ export function filter(where, label, field = "prefix", page = "after") {
     h("input", {
       "data-keep": true,
       "data-field": field,
-      value: where[field] ?? "",
+      value: route[field] ?? "",
       onchange: set,
       autocomplete: "off",
       autocapitalize: "none",
@@ -42,9 +43,9 @@ export function filter(where, label, field = "prefix", page = "after") {
   );
 }
 
-/** A selection for one field of the address; `choices` maps its values to words. */
-export function choice(where, label, field, choices) {
-  const set = event => (location.hash = to(where, { [field]: event.target.value, after: "" }));
+/** A drop-down bound to one URL parameter; `choices` maps its values to labels. */
+export function choice(route, label, field, choices) {
+  const set = event => (location.hash = to(route, { [field]: event.target.value, after: "" }));
   return h(
     "label",
     { class: "filter", key: `choice-${field}` },
@@ -53,7 +54,7 @@ export function choice(where, label, field, choices) {
       "select",
       { "data-keep": true, onchange: set },
       Object.entries(choices).map(([value, text]) =>
-        h("option", { value, selected: value === (where[field] ?? "") }, text),
+        h("option", { value, selected: value === (route[field] ?? "") }, text),
       ),
     ),
   );
@@ -62,22 +63,26 @@ export function choice(where, label, field, choices) {
 export const tab = (href, isCurrent, ...text) => h("a", { href, "aria-current": isCurrent && "true" }, text);
 
 /**
- * Links to the jobs in each state. They drop the filter and the page, which belong to one state.
+ * Tabs for the job states. Switching tabs resets the filter and the page, which apply to one state
+ * only.
  */
-export const tabs = (where, names, current) =>
+export const tabs = (route, names, current) =>
   h(
     "p",
     { class: "tabs" },
     names.map(([name, text]) =>
-      tab(to(where, { tab: name, jobs: "", reason: "", "jobs.age": "" }), name === current, text),
+      tab(to(route, { tab: name, jobs: "", reason: "", "jobs.age": "" }), name === current, text),
     ),
   );
 
-/** Says which names with this prefix the user may not see; null if all of them are visible. */
+/**
+ * A notice that explains which names with this prefix the user may not see, or null if all are
+ * visible.
+ */
 export function hidden(kind, prefix = "") {
-  if (sees(kind, prefix)) return null;
-  const some = seen(kind, prefix);
-  const what = [KINDS[kind], prefix ? [" that begin with ", h("code", {}, prefix)] : ""];
+  if (mayReadAll(kind, prefix)) return null;
+  const some = readPermissions(kind, prefix);
+  const subject = [KINDS[kind], prefix ? [" that begin with ", h("code", {}, prefix)] : ""];
   return h(
     "div",
     { key: `hidden ${kind}`, class: "hidden" },
@@ -85,28 +90,28 @@ export function hidden(kind, prefix = "") {
       ? h(
           "p",
           {},
-          ...["Your roles let you see only some ", what, ": "],
+          ...["Your roles let you see only some ", subject, ": "],
           some.map((right, at) => [at ? ", " : "", names(right)]),
           ".",
-          ASK,
+          ASK_ADMIN,
         )
-      : h("p", {}, "Your roles do not let you see ", what, ".", ASK),
+      : h("p", {}, "Your roles do not let you see ", subject, ".", ASK_ADMIN),
     grant({ right: `read ${kind}`, prefix }),
   );
 }
 
 /** A sortable column for a numeric field. Zeros are faint, so that other numbers stand out. */
-export const counted = (name, field, rank) => [
+export const numberColumn = (name, field, rank) => [
   name,
   row => (Number(row[field]) ? count(row[field]) : h("small", {}, "0")),
   rank,
   field,
 ];
 
-const SHOWN = 200;
-/** States in the order in which they need attention. */
+const PAGE_SIZE = 200;
+/** State colours, the most urgent first. */
 const TONES = ["wrong", "waiting", "held", "done", "plain", "over"];
-/** Filters by number: the least value, or with a minus the limit. Ages are in seconds. */
+/** Numeric filters: `+N` means at least N, and `-N` means less than N. Ages are in seconds. */
 const AGES = {
   "": "any",
   "-60": "under 1 min",
@@ -119,19 +124,22 @@ const AGES = {
 const WAITERS = { "": "any", "-1": "none", "+1": "1 or more", "+10": "10 or more" };
 const isWithin = (limit, value) => !limit || (limit < 0 ? value < -limit : value >= limit);
 
-/** The button that was clicked before its list showed the rows of a filter that was just typed. */
+/**
+ * A click that was deferred because the list did not yet reflect a filter that the user had just
+ * typed.
+ */
 let earlyClick = null;
 
 /**
- * Whether the rows that were drawn for `where` belong to the text in the filters beside `button`.
- * If not, it applies that text, and the button is clicked again when list `id` has the new rows.
+ * Whether the rows drawn for `route` match the text in the filter boxes beside `button`. If not,
+ * this applies the typed filter, and clicks the button again once list `id` has the new rows.
  */
-function isFiltered(where, id, button) {
+function isFiltered(route, id, button) {
   const boxes = [...button.closest("#list, #open").querySelectorAll("input[data-field]")];
   // A text box drops line breaks.
-  const typed = boxes.find(box => box.value !== (where[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
+  const typed = boxes.find(box => box.value !== (route[box.dataset.field] ?? "").replace(/[\r\n]/g, ""));
   if (!typed) return true;
-  // On a touch screen, the box may keep the focus, and then does not report the change.
+  // On a touch screen, the box may keep the focus, and then fires no change event.
   typed.onchange({ target: typed });
   earlyClick = { id, button, hash: location.hash };
   return false;
@@ -141,27 +149,31 @@ function repeatEarlyClick(id) {
   if (earlyClick?.id !== id) return;
   const { button, hash } = earlyClick;
   earlyClick = null;
-  // By then the button has its new action, or is gone because nothing matches.
+  // After the redraw, the button acts on the new rows, or has been removed because nothing matches.
   queueMicrotask(() => button.isConnected && hash === location.hash && button.click());
 }
 
 /**
  * A table that can be sorted and filtered. It takes the options of `table`, with `rows` and `more`
- * from `all`. The user's choices are in the address, as `<id>.sort` and so on.
+ * from `all`. The user's choices are in the URL, as `<id>.sort` and so on.
  *
  * - A fourth item makes a column sortable: a function of the row, or the name of a numeric field.
  *   The first column has the member's order.
  * - `states` returns the pairs of tone and word for a row. They add a column and a filter.
- * - `age` (in milliseconds) and `waiters` add filters, and are given like a fourth item.
- * - `order` is the first sort order. By default, the states that need attention come first.
- * - `matches` is a further filter, and `filtered` describes the filter of the caller, if it has one.
- * - `actions` draws buttons. It gets the rows that match, and the options that `bulk` needs.
- * - `page` is the field of the address that continues after a list that was cut.
+ * - `age` (in milliseconds) and `waiters` add filters, and take the same form as a fourth item.
+ * - `order` is the initial sort order. By default, the states that need attention come first.
+ * - `matches` is a further filter, and `filtered` describes the filter of the caller, if it has
+ *   one.
+ * - `actions` draws buttons. It gets the rows that match, and the options that `bulkButton` needs.
+ * - `page` names the URL parameter that continues a truncated list.
  */
-export function sorted(where, { rows, more, states, age, waiters, matches, filtered, actions, page, ...options }) {
+export function sortableTable(
+  route,
+  { rows, more, states, age, waiters, matches, filtered, actions, page, ...options },
+) {
   const { id, columns, empty } = options;
-  const chosen = name => where[`${id}.${name}`] ?? "";
-  const choose = (name, value) => to(where, { [`${id}.${name}`]: value });
+  const chosen = name => route[`${id}.${name}`] ?? "";
+  const choose = (name, value) => to(route, { [`${id}.${name}`]: value });
   const value = (of, row) => (of.call ? of(row) : Number(row[of]));
   const statesOf = row => states?.(row).filter(Boolean) ?? [];
   const rank = ([tone]) => TONES.indexOf(tone);
@@ -190,7 +202,7 @@ export function sorted(where, { rows, more, states, age, waiters, matches, filte
   const heading = column => {
     const [name, , rank, of] = column;
     const isFirst = column === columns[0];
-    // Names begin with A, and numbers with the largest.
+    // The first click sorts names in ascending order, and numbers in descending order.
     const next = (column === by ? sign > 0 : !isFirst) ? `-${name}` : name;
     const direction = column === by && (sign > 0 ? "ascending" : "descending");
     const button = h("button", { type: "button", onclick: () => (location.hash = choose("sort", next)) }, name);
@@ -198,17 +210,17 @@ export function sorted(where, { rows, more, states, age, waiters, matches, filte
   };
 
   const from = chosen("from") > 0 && chosen("from") < found.length ? Number(chosen("from")) : 0;
-  const end = Math.min(from + SHOWN, found.length);
+  const end = Math.min(from + PAGE_SIZE, found.length);
   const onclick = () => document.getElementById(id).scrollIntoView();
-  const turn = (text, at) => h("a", { key: text, href: choose("from", at), onclick }, text);
+  const pageLink = (text, at) => h("a", { key: text, href: choose("from", at), onclick }, text);
   const ofAge = age && chosen("age") && `age: ${AGES[chosen("age")] ?? "other"}`;
   const filters = [filtered, word && `state: ${word}`, ofAge].filter(Boolean);
   const selection = {
     filter: [
       filters.length ? `Filter: ${filters.join("; ")}.` : "No filter is set.",
-      found.length > SHOWN ? " This includes the rows on all pages of the list." : "",
+      found.length > PAGE_SIZE ? " This includes the rows on all pages of the list." : "",
     ].join(""),
-    isReady: button => isFiltered(where, id, button),
+    isReady: button => isFiltered(route, id, button),
   };
   repeatEarlyClick(id);
   return [
@@ -227,49 +239,52 @@ export function sorted(where, { rows, more, states, age, waiters, matches, filte
                   tab(choose("state", one), one === word, state(tone, `${one} ${count(number)}`)),
                 ),
             ),
-          age && choice(where, "Age", `${id}.age`, AGES),
-          waiters && choice(where, "Waiting", `${id}.waiters`, WAITERS),
+          age && choice(route, "Age", `${id}.age`, AGES),
+          waiters && choice(route, "Waiting", `${id}.waiters`, WAITERS),
           found.length && actions ? h("div", { key: "actions", class: "buttons" }, actions(ordered, selection)) : null,
         )
       : null,
-    more || where[page]
+    more || route[page]
       ? h(
           "p",
           { key: `${id} cut`, class: "pages cut" },
           `The list is too long to read at once. Order, filters and buttons only cover these ${count(rows.length)}.`,
-          where[page] && h("a", { href: to(where, { [page]: "" }) }, "First part"),
-          page && more ? h("a", { href: to(where, { [page]: more }) }, "Next part") : null,
+          route[page] && h("a", { href: to(route, { [page]: "" }) }, "First part"),
+          page && more ? h("a", { href: to(route, { [page]: more }) }, "Next part") : null,
         )
       : null,
     table({
       ...options,
       heading,
       rows: ordered.slice(from, end),
-      empty: rows.length ? "Nothing matches the filters." : more || where[page] ? "This part is empty." : empty,
+      empty: rows.length ? "Nothing matches the filters." : more || route[page] ? "This part is empty." : empty,
     }),
-    found.length > SHOWN
+    found.length > PAGE_SIZE
       ? h(
           "p",
           { key: `${id} pages`, class: "pages" },
           `${count(from + 1)} to ${count(end)} of ${count(found.length)}`,
-          from > 0 && turn("Previous page", Math.max(0, from - SHOWN)),
-          end < found.length && turn("Next page", end),
+          from > 0 && pageLink("Previous page", Math.max(0, from - PAGE_SIZE)),
+          end < found.length && pageLink("Next page", end),
         )
       : null,
   ];
 }
 
 /**
- * A sorted list of named things. If it has no rows, it says whether the list is empty, or whether
- * the permissions or the prefix are the reason.
+ * A sorted list of named objects. If it has no rows, it explains whether no objects exist, or
+ * permissions or the prefix filter hide them.
  */
-export function listed(kind, where, { prefix = where.prefix, page = "after", ...options }) {
+export function namedList(kind, route, { prefix = route.prefix, page = "after", ...options }) {
   // Permissions for idempotency records are by scope, and the filter is by key.
   const rest = hidden(kind, kind === "idempotency" ? "" : prefix);
-  const none = prefix ? ["No name begins with ", h("code", {}, spelled(prefix)), "."] : options.empty;
+  const none = prefix ? ["No name begins with ", h("code", {}, drawName(prefix)), "."] : options.empty;
   const filtered = prefix && `names that begin with “${prefix}”`;
-  return [sorted(where, { ...options, page, filtered, empty: rest ?? none }), options.rows.length ? rest : null];
+  return [sortableTable(route, { ...options, page, filtered, empty: rest ?? none }), options.rows.length ? rest : null];
 }
 
-/** Without a leader, the time is not known: 0. A session of Consul's clients may have no TTL. */
+/**
+ * Renders the remaining time of a lease. 0 means unknown, because there is no leader. A Consul
+ * session may have no TTL.
+ */
 export const lease = ms => Number(ms) > 0 && (ms > 1e15 ? "no limit" : left(ms));

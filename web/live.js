@@ -1,45 +1,46 @@
-// What all pages of a browser share: the login, and one stream with the state of the member.
+// State shared by all tabs of a browser: the login, and one stream of the member's status.
 //
-// This module runs as a shared worker that forwards news to every page, or within the page if the
-// browser has no shared workers. It keeps the login only in memory, and renews it while a page is
+// This module runs as a shared worker that forwards updates to every tab, or within the page if the
+// browser has no shared workers. It keeps the login only in memory, and renews it while a tab is
 // open.
 
 /**
- * The server sends something every five seconds. After a longer silence, the connection is lost.
+ * The server sends a message every five seconds. After this much silence, the connection is
+ * considered lost.
  */
-const SILENCE = 12_000;
-const AGAIN = [500, 1_000, 2_000];
-/** Time before a failed renewal is repeated. */
-const RENEW_AGAIN = 5_000;
+const IDLE_TIMEOUT = 12_000;
+const RETRY_DELAYS = [500, 1_000, 2_000];
+/** The delay before a failed login renewal is retried. */
+const RENEW_RETRY_DELAY = 5_000;
 const OTHER_USER = new Error("another user has logged in");
 
 /**
- * Whether a response that is not from a member looks like the login of a proxy: a form, a redirect
- * to it, or a refusal.
+ * Whether a response that did not come from a member appears to be a proxy's login: a form, a
+ * redirect to one, or an authentication error.
  */
-export const isLogin = answer =>
-  answer.ok || answer.type === "opaqueredirect" || [401, 403, 407].includes(answer.status);
+export const isLogin = response =>
+  response.ok || response.type === "opaqueredirect" || [401, 403, 407].includes(response.status);
 
 /**
- * Follows the state of the member at `root`, and reconnects when the stream ends. `report` receives
- * `{ live, why, isLoggedOut, status }`, and `{ login, isOut }` when a login begins or ends. A login
- * is `{ user, token, ttl_ms }`, or null.
+ * Streams the status of the member at `root`, and reconnects when the stream ends. `report`
+ * receives `{ live, reason, isLoggedOut, status }`, and `{ login, isOut }` when a login begins or
+ * ends. A login is `{ user, token, ttl_ms }`, or null.
  */
 export function follow(root, report, login = null) {
   let failures = 0;
   let current;
-  let isResting = false;
+  let isPaused = false;
   let wake = () => {};
   let renewal;
 
   const run = async () => {
     for (;;) {
       current = new AbortController();
-      let why = "it closed the connection";
-      let isUnknown = isResting;
+      let reason = "it closed the connection";
+      let isUnknown = isPaused;
       let isLoggedOut = false;
       try {
-        if (!isResting)
+        if (!isPaused)
           await listen(root, login, current, status => {
             failures = 0;
             report({ live: true, isLoggedOut: false, status });
@@ -47,16 +48,16 @@ export function follow(root, report, login = null) {
       } catch (error) {
         if (current.signal.reason === OTHER_USER) continue;
         // Each browser has its own message for a broken connection.
-        why = error instanceof TypeError ? "it cannot be reached" : error.message;
+        reason = error instanceof TypeError ? "it cannot be reached" : error.message;
         isUnknown ||= error.isUnknown;
         isLoggedOut = error.isLoggedOut;
         if (error.isUnknown && login) use(null);
       }
-      if (!isResting) report({ live: false, why, isUnknown, isLoggedOut });
-      // Without a login, a retry would fail again.
+      if (!isPaused) report({ live: false, reason, isUnknown, isLoggedOut });
+      // After an authentication error, wait for a login instead of retrying.
       await new Promise(done => {
         wake = done;
-        if (!isUnknown) setTimeout(done, AGAIN[Math.min(failures++, AGAIN.length - 1)]);
+        if (!isUnknown) setTimeout(done, RETRY_DELAYS[Math.min(failures++, RETRY_DELAYS.length - 1)]);
       });
     }
   };
@@ -70,7 +71,8 @@ export function follow(root, report, login = null) {
     report({ login, isOut });
     if (isOther) current?.abort(OTHER_USER);
     wake();
-    // Copies of the token must stop working, too. `keepalive` sends this even if the page closes.
+    // Log out on the server, so that copies of the token stop working. `keepalive` sends the
+    // request even if the page closes.
     if (isOut && before) call("access:logout", before, { keepalive: true }).catch(() => {});
   };
 
@@ -79,29 +81,29 @@ export function follow(root, report, login = null) {
       method: "POST",
       headers: { "content-type": "application/json", authorization: `Bearer ${token}` },
       body: "{}",
-      signal: AbortSignal.timeout(SILENCE),
+      signal: AbortSignal.timeout(IDLE_TIMEOUT),
       ...more,
     });
 
   const renew = async () => {
     const before = login;
-    const answer = await call("access:login", before).catch(() => null);
-    const renewed = answer?.ok && (await answer.json().catch(() => null));
+    const response = await call("access:login", before).catch(() => null);
+    const renewed = response?.ok && (await response.json().catch(() => null));
     if (login !== before) return;
     if (renewed) use({ ...before, ...renewed });
-    else if (answer?.status === 401) use(null);
-    else renewal = setTimeout(renew, RENEW_AGAIN);
+    else if (response?.status === 401) use(null);
+    else renewal = setTimeout(renew, RENEW_RETRY_DELAY);
   };
 
   if (login) use(login);
   run();
   return {
     use,
-    /** The member refused this token. If there is a newer one, the page gets that. */
+    /** Called when the member rejects a token. If a newer login exists, the page receives it. */
     refused: token => (login?.token === token ? use(null) : report({ login })),
     /** Ends the stream while the page is hidden. */
-    rest(isHidden) {
-      isResting = isHidden;
+    setPaused(isHidden) {
+      isPaused = isHidden;
       if (isHidden) current.abort();
       else wake();
     },
@@ -115,23 +117,26 @@ async function listen(root, login, control, onStatus) {
   let timer;
   const wait = () => {
     clearTimeout(timer);
-    timer = setTimeout(() => control.abort(new Error(`it has sent nothing for ${SILENCE / 1_000} s`)), SILENCE);
+    timer = setTimeout(
+      () => control.abort(new Error(`it has sent nothing for ${IDLE_TIMEOUT / 1_000} s`)),
+      IDLE_TIMEOUT,
+    );
   };
   wait();
   try {
-    const answer = await fetch(new URL("v1/status:watch", root), {
+    const response = await fetch(new URL("v1/status:watch", root), {
       signal: control.signal,
       cache: "no-store",
       redirect: "manual",
       headers: bearer(login),
     });
-    if (!answer.ok) throw await refusal(answer);
-    const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+    if (!response.ok) throw await responseError(response);
+    const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
     for (let text = ""; ;) {
       const { value, done } = await reader.read();
       if (done) return;
       wait();
-      if (!(text + value).startsWith("{")) throw foreign(answer);
+      if (!(text + value).startsWith("{")) throw proxyError(response);
       const lines = (text + value).split("\n");
       text = lines.pop();
       const last = lines.filter(Boolean).pop();
@@ -148,18 +153,18 @@ async function listen(root, login, control, onStatus) {
 
 const problem = ({ detail, code }) => Object.assign(new Error(detail), { isUnknown: code === "UNAUTHENTICATED" });
 
-async function refusal(answer) {
-  const text = await answer.text();
+async function responseError(response) {
+  const text = await response.text();
   try {
     return problem(JSON.parse(text));
   } catch {
-    return foreign(answer);
+    return proxyError(response);
   }
 }
 
-const foreign = answer =>
-  Object.assign(new Error(`status ${answer.status} from something between this page and the member`), {
-    isLoggedOut: isLogin(answer),
+const proxyError = response =>
+  Object.assign(new Error(`status ${response.status} from something between this page and the member`), {
+    isLoggedOut: isLogin(response),
   });
 
 if (typeof SharedWorkerGlobalScope !== "undefined") {
@@ -167,14 +172,14 @@ if (typeof SharedWorkerGlobalScope !== "undefined") {
   let member;
   let newest;
   let newestAt;
-  const report = news => {
-    if (news.status) newestAt = performance.now();
-    newest = { ...newest, ...news };
-    for (const page of pages) page.postMessage(news);
+  const report = update => {
+    if (update.status) newestAt = performance.now();
+    newest = { ...newest, ...update };
+    for (const page of pages) page.postMessage(update);
   };
   onconnect = ({ ports: [page] }) => {
     const calls = {
-      /** From a new or restored page, which may have kept its login. */
+      /** Sent by a new or restored tab, which may have a stored login. */
       hello(login) {
         member ??= follow(new URL("../../", self.location), report, login);
         pages.add(page);

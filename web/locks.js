@@ -1,15 +1,15 @@
 // Locks: who holds each one, what the holder publishes, and who waits for whom.
 
 import {
-  copied,
+  copyButton,
   count,
-  exactly,
+  exactTime,
   facts,
   h,
   left,
   link,
   now,
-  several,
+  plural,
   since,
   size,
   state,
@@ -19,20 +19,20 @@ import {
   when,
 } from "./dom.js";
 import { lanes } from "./lanes.js";
-import { REASON, button, command, drawReply, shell } from "./question.js";
-import { all, get, together } from "./server.js";
-import { counted, filter, lease, listed, to, top } from "./lists.js";
+import { REASON, button, command, drawResponse, shell } from "./dialog.js";
+import { all, get, readLists } from "./server.js";
+import { numberColumn, filter, lease, namedList, to, top } from "./lists.js";
 import { secret } from "./work.js";
 
 export const title = "Locks";
 
-/** Locks in the graph: those with the longest waits. */
+/** The maximum number of locks in the wait graph. Locks with the longest waits are chosen. */
 const GRAPH_MAX = 40;
 
 export async function load({ prefix = "", after = "" }) {
-  const { locks, waited } = await together({
+  const { locks, waited } = await readLists({
     locks: all("locks", { prefix, after }),
-    // Even from beyond the end of a list that was cut.
+    // A separate query, so that contended locks are found even if the main list is truncated.
     waited: all("locks", { prefix, waited: true }),
   });
   const longest = (waited.rows ?? []).sort((a, b) => b.waited_ms - a.waited_ms).slice(0, GRAPH_MAX);
@@ -43,10 +43,13 @@ export async function load({ prefix = "", after = "" }) {
   return { locks, waits: details.filter(Boolean).map(reply => reply.lock) };
 }
 
-/** Describes a session so that people find the program: its host, command and user, if known. */
-function description({ session_name: name, metadata = {}, session, owner_id: owner = "" }) {
+/**
+ * Describes a session by its host, command and user, if known, so that users can find the program.
+ */
+function describeSession({ session_name: name, metadata = {}, session, owner_id: owner = "" }) {
   const program = metadata.command ?? name;
-  // Clients use the process as the owner, with a random part for each lock.
+  // Clients build the owner id from the process and a random suffix for each lock. Strip the
+  // suffix.
   const process = owner.replace(/(^|\/)[0-9a-f-]{16,}$/, "");
   const parts = [metadata.host, program, process === owner ? owner : null, metadata.user].filter(Boolean);
   return [...new Set(parts)].join(" · ") || process || `session …${String(session).slice(-4)}`;
@@ -55,30 +58,30 @@ function description({ session_name: name, metadata = {}, session, owner_id: own
 const COMMAND_MAX = 60;
 
 /** A link to a session: its host in bold without the domain, and its command without directories. */
-export function holder(who) {
-  const title = description(who);
+export function holder(owner) {
+  const title = describeSession(owner);
   const [host, ...rest] = title.split(" · ");
   const program = rest.map(part => ` · ${part.replace(/(^|\s)\/\S*\/(?=\S)/g, (_, space) => space && " …/")}`).join("");
-  const name = host === who.metadata?.host ? host.replace(/\.[a-z].*/i, "") : host;
+  const name = host === owner.metadata?.host ? host.replace(/\.[a-z].*/i, "") : host;
   const short = program.length > COMMAND_MAX ? `${program.slice(0, COMMAND_MAX)}…` : program;
-  return link("session", who.session, [h("strong", {}, name), short], { class: "holder", title });
+  return link("session", owner.session, [h("strong", {}, name), short], { class: "holder", title });
 }
 
 const VALUE_MAX = 80;
 
 /**
- * What a holder publishes, such as the address of a leader. Of a long value only the size is shown.
+ * The value that a holder publishes, such as a leader's address, or only its size if it is long.
  */
 const published = ({ value, value_bytes: bytes }) =>
   value.length <= VALUE_MAX && !bytes ? value : size(valueSize(value, bytes));
 
-export function draw({ locks, waits }, where) {
+export function draw({ locks, waits }, route) {
   const first = lock => lock.holders[0];
   const age = lock => Number(first(lock)?.held_ms ?? 0);
   return [
-    top(title, filter(where, "Names that begin with")),
-    drawReply(locks, found => [
-      listed("locks", where, {
+    top(title, filter(route, "Names that begin with")),
+    drawResponse(locks, found => [
+      namedList("locks", route, {
         id: "locks",
         label: "Locks",
         ...found,
@@ -101,8 +104,8 @@ export function draw({ locks, waits }, where) {
           ["Value", lock => first(lock) && published(first(lock)), "less"],
           ["For", lock => first(lock) && since(first(lock).held_ms), null, age],
           ["Lease", lock => lease(first(lock)?.remaining_ms), "less"],
-          ["Token", lock => first(lock) && copied(first(lock).token), "less"],
-          counted("Waiting", "waiter_count"),
+          ["Token", lock => first(lock) && copyButton(first(lock).token), "less"],
+          numberColumn("Waiting", "waiter_count"),
         ],
         empty: [
           h("p", {}, "No lock is held. Try:"),
@@ -117,8 +120,8 @@ export function draw({ locks, waits }, where) {
 }
 
 /**
- * A tree of sessions, each below the session that it waits for. If it waits for two, it is below
- * both.
+ * A tree in which each session appears below the session that it waits for. A session that waits
+ * for two appears below both.
  */
 function graph(waits) {
   const below = new Map();
@@ -126,40 +129,40 @@ function graph(waits) {
   for (const lock of waits) {
     for (const holder of lock.holders.slice(0, 1)) {
       for (const waiter of lock.waiters) {
-        below.set(holder.session, [...(below.get(holder.session) ?? []), { lock, who: waiter }]);
+        below.set(holder.session, [...(below.get(holder.session) ?? []), { lock, owner: waiter }]);
         waiting.add(waiter.session);
       }
     }
   }
   const drawn = new Set();
-  const node = (who, lock, above) => {
-    drawn.add(who.session);
+  const node = (owner, lock, above) => {
+    drawn.add(owner.session);
     return h(
       "li",
-      { key: `${who.session} ${lock?.name}` },
-      holder(who),
+      { key: `${owner.session} ${lock?.name}` },
+      holder(owner),
       lock ? [" waits for ", link("lock", lock.name), others(lock)] : null,
-      above.includes(who.session)
+      above.includes(owner.session)
         ? [" ", state("wrong", "deadlock: they wait for each other")]
         : h(
             "ul",
             {},
-            (below.get(who.session) ?? []).map(next => node(next.who, next.lock, [...above, who.session])),
+            (below.get(owner.session) ?? []).map(next => node(next.owner, next.lock, [...above, owner.session])),
           ),
     );
   };
   const holders = waits.flatMap(lock => lock.holders.slice(0, 1));
   // In a deadlock every holder waits, so the tree can begin with any of them.
-  const roots = [...holders.filter(who => !waiting.has(who.session)), ...holders];
+  const roots = [...holders.filter(owner => !waiting.has(owner.session)), ...holders];
   return h(
     "ul",
     { class: "graph" },
-    roots.map(who => (drawn.has(who.session) ? null : node(who, null, []))),
+    roots.map(owner => (drawn.has(owner.session) ? null : node(owner, null, []))),
   );
 }
 
 const others = ({ holder_count: holders }) =>
-  Number(holders) > 1 ? `, which ${several(holders - 1, "other")} ${verb(holders - 1, "hold")} too` : "";
+  Number(holders) > 1 ? `, which ${plural(holders - 1, "other")} ${verb(holders - 1, "hold")} too` : "";
 
 const ENDS = { released: "done", lost: "wrong", "force-released": "wrong" };
 export const eventState = ({ kind }) => state(ENDS[kind] ?? (kind === "granted" ? "held" : "plain"), kind);
@@ -169,12 +172,18 @@ const WAITERS_MAX = 8;
 
 function history(lock) {
   const rows = new Map();
-  // Holders and waiters have more details than events.
-  const known = new Map([...lock.holders, ...lock.waiters].map(who => [who.session, who]));
-  const row = who => {
-    if (!rows.has(who.session))
-      rows.set(who.session, { key: who.session, name: holder(known.get(who.session) ?? who), bars: [], marks: [] });
-    return rows.get(who.session);
+  // Prefer current holders and waiters as the source of a row's label: they have more details than
+  // events.
+  const known = new Map([...lock.holders, ...lock.waiters].map(owner => [owner.session, owner]));
+  const row = owner => {
+    if (!rows.has(owner.session))
+      rows.set(owner.session, {
+        key: owner.session,
+        name: holder(known.get(owner.session) ?? owner),
+        bars: [],
+        marks: [],
+      });
+    return rows.get(owner.session);
   };
   for (const event of lock.events.filter(event => event.kind in ENDS).slice(-ENDED_MAX)) {
     const ended = Math.max(0, now() - event.unix_ms);
@@ -193,29 +202,29 @@ function history(lock) {
   return lanes([...rows.values()], `Who held ${lock.name} when`);
 }
 
-/** The question "who held it at this time", and its response. `where.at` is a local minute. */
-function heldAt({ events, holders }, where) {
-  const from = new Date(where.at).getTime();
+/** A form that finds who held the lock at a given time. `route.at` is a minute in local time. */
+function heldAt({ events, holders }, route) {
+  const from = new Date(route.at).getTime();
   const grants = new Map(events.filter(one => one.kind === "granted").map(one => [one.token, Number(one.unix_ms)]));
   // The grant may no longer be in the history.
-  const hold = (who, end, ms) => ({ who, begin: grants.get(who.token) ?? end - ms, end });
+  const hold = (owner, end, ms) => ({ owner, begin: grants.get(owner.token) ?? end - ms, end });
   const holds = [
     ...events.filter(one => one.kind in ENDS).map(one => hold(one, Number(one.unix_ms), one.after_ms)),
     ...holders.filter(one => one.depth).map(one => hold(one, now(), one.held_ms)),
   ];
   const found = holds.filter(({ begin, end }) => begin < from + 60_000 && end >= from);
   const oldest = Number(events[0]?.unix_ms ?? now());
-  const line = ({ who, begin, end }) =>
+  const line = ({ owner, begin, end }) =>
     h(
       "p",
       {},
-      [holder(who), ` with token ${who.token}, from `, when(begin)],
-      who.kind ? [" to ", when(end), " ", eventState(who), " ", who.detail] : " until now",
+      [holder(owner), ` with token ${owner.token}, from `, when(begin)],
+      owner.kind ? [" to ", when(end), " ", eventState(owner), " ", owner.detail] : " until now",
     );
-  const onchange = ({ target }) => location.replace(to(where, { at: (target.given = target.value) }));
-  const input = h("input", { type: "datetime-local", "data-keep": true, value: where.at ?? "", onchange });
+  const onchange = ({ target }) => location.replace(to(route, { at: (target.given = target.value) }));
+  const input = h("input", { type: "datetime-local", "data-keep": true, value: route.at ?? "", onchange });
   const none = from > now() ? "That is in the future." : from >= oldest ? "No one held it in that minute." : null;
-  const cut = `The history begins at ${exactly(oldest)}. A lock keeps its newest 128 events, for up to seven days.`;
+  const cut = `The history begins at ${exactTime(oldest)}. A lock keeps its newest 128 events, for up to seven days.`;
   return h(
     "section",
     { key: "held-at", id: "held-at", class: "card" },
@@ -227,14 +236,15 @@ function heldAt({ events, holders }, where) {
 const lock = {
   title: "Lock",
   load: ({ name }) => get("locks", { name }),
-  draw({ lock }, where) {
+  draw({ lock }, route) {
     const [first] = lock.holders;
     const release = holder =>
       button("Force release", {
         title: `Take ${lock.name} away from its holder?`,
-        go: "Force release",
+        confirmLabel: "Force release",
         harmful: true,
-        says: "The next waiter gets the lock immediately. The old holder may continue to work: only a check of its token stops its writes.",
+        description:
+          "The next waiter gets the lock immediately. The old holder may continue to work: only a check of its token stops its writes.",
         fields: { reason: REASON },
         call: "locks:force-release",
         message: ({ reason }) => ({
@@ -258,7 +268,7 @@ const lock = {
               others(lock),
               ". ",
               Number(lock.waiter_count)
-                ? `${several(lock.waiter_count, "caller")} ${verb(lock.waiter_count, "wait")}.`
+                ? `${plural(lock.waiter_count, "caller")} ${verb(lock.waiter_count, "wait")}.`
                 : "No one is waiting.",
             ]
           : "This lock is free.",
@@ -269,7 +279,7 @@ const lock = {
           "section",
           { key: `${one.session} ${one.token}`, class: "card" },
           facts([
-            ["Token", copied(one.token)],
+            ["Token", copyButton(one.token)],
             ["Lease", lease(one.remaining_ms)],
             ["Session", link("session", one.session)],
             ...Object.entries(one.metadata),
@@ -301,7 +311,7 @@ const lock = {
           ]
         : null,
       h("h3", {}, "History"),
-      heldAt(lock, where),
+      heldAt(lock, route),
       table({
         id: "lock-events",
         label: "History",
@@ -310,7 +320,7 @@ const lock = {
         columns: [
           ["When", event => when(event.unix_ms)],
           ["What", eventState],
-          ["Token", event => copied(event.token)],
+          ["Token", event => copyButton(event.token)],
           ["Who", holder],
           ["Why", event => event.detail],
         ],
@@ -321,4 +331,4 @@ const lock = {
   },
 };
 
-export const things = { lock };
+export const detailViews = { lock };

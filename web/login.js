@@ -4,15 +4,15 @@
 // text, and waiting calls continue.
 
 import { h, patch } from "./dom.js";
-import { label, refusal } from "./question.js";
-import { access, hasLogin, lastUser, learn, logIn, logOut, namespace, refresh } from "./server.js";
+import { label, drawError } from "./dialog.js";
+import { access, hasLogin, lastUser, loadAccess, logIn, logOut, namespace, refresh } from "./server.js";
 
-/** While the dialog is open, the page checks this often whether a login is still necessary. */
-const AGAIN = 3_000;
+/** How often the page checks whether a login is still required while the login dialog is open. */
+const CHECK_INTERVAL = 3_000;
 
 let dialog = null;
 
-export function enter() {
+export function updateDialog() {
   if (access.isOut && !dialog) show(true);
   if (!access.isOut && dialog?.isNeeded) dialog.close();
 }
@@ -20,7 +20,7 @@ export function enter() {
 function reason(error) {
   if (error.code === "UNAUTHENTICATED") return "The name or the password is wrong.";
   if (error.code === "RATE_LIMITED") return `Too many logins at the same time. Try again in ${seconds(error)} s.`;
-  return refusal(error);
+  return drawError(error);
 }
 
 const seconds = error => Math.max(1, Math.ceil(Number(error.retry_after_ms ?? 0) / 1_000));
@@ -31,7 +31,7 @@ function show(isNeeded) {
   const user = field({ name: "username", autocomplete: "username", value: lastUser });
   const password = field({ name: "password", autocomplete: "current-password", type: "password" });
   const button = h("button", { type: "submit", class: "main" }, "Log in");
-  const answer = h("p", { id: "login-answer", class: "refusal", role: "alert" });
+  const errorText = h("p", { id: "login-error", class: "refusal", role: "alert" });
 
   const submit = async event => {
     event.preventDefault();
@@ -43,8 +43,8 @@ function show(isNeeded) {
       dialog?.close();
       return;
     } catch (error) {
-      if (error.code === "CONFLICT") return learn();
-      answer.replaceChildren(reason(error));
+      if (error.code === "CONFLICT") return loadAccess();
+      errorText.replaceChildren(reason(error));
       if (error.code === "RATE_LIMITED") wait = seconds(error) * 1_000;
       if (error.code === "UNAUTHENTICATED") password.select();
     } finally {
@@ -64,7 +64,7 @@ function show(isNeeded) {
       ended ? h("p", {}, "Your login has expired. Log in again to continue where you were.") : null,
       h("label", { class: "field" }, "Name", user),
       h("label", { class: "field" }, "Password", password),
-      answer,
+      errorText,
       isSecureContext
         ? null
         : h("p", { class: "quiet" }, "This page does not use https, so others on the network can read your password."),
@@ -77,13 +77,13 @@ function show(isNeeded) {
     ),
   );
   own.isNeeded = isNeeded;
-  const timer = isNeeded && setInterval(refresh, AGAIN);
+  const timer = isNeeded && setInterval(refresh, CHECK_INTERVAL);
   own.onclose = () => {
     clearInterval(timer);
     own.remove();
     dialog = null;
     // Some browsers let the user close a required dialog.
-    enter();
+    updateDialog();
   };
   dialog = own;
   document.body.append(own);
@@ -91,16 +91,16 @@ function show(isNeeded) {
   (user.value ? password : user).focus();
 }
 
-// ---- In the frame ----
+// ---- Header ----
 
 export const frame = h("div", { id: "who" });
 
 export function draw() {
   const others = access.namespaces.filter(name => name !== (namespace || "default"));
   const names = [...others, namespace || "default"].sort();
-  const go = ({ target }) => {
+  const switchNamespace = ({ target }) => {
     const search = target.value === "default" ? "" : `?${new URLSearchParams({ namespace: target.value })}`;
-    // The open thing may not exist in the other namespace, so the address keeps only the place.
+    // The selected object may not exist in the other namespace, so the URL keeps only the section.
     location.assign(`${location.pathname}${search}${location.hash.split("?")[0]}`);
   };
   patch(
@@ -111,7 +111,7 @@ export function draw() {
       others.length || namespace
         ? h(
             "select",
-            { key: `names ${names}`, "aria-label": "Namespace", "data-keep": true, onchange: go },
+            { key: `names ${names}`, "aria-label": "Namespace", "data-keep": true, onchange: switchNamespace },
             names.map(name => h("option", { value: name, selected: name === (namespace || "default") }, name)),
           )
         : null,
@@ -126,7 +126,7 @@ export function draw() {
 }
 
 /** Users without permissions in `default` are sent to the first of their namespaces. */
-export function settle() {
+export function redirectToNamespace() {
   if (namespace || access.isOut || !access.namespaces.length || access.namespaces.includes("default")) return;
   location.replace(`?${new URLSearchParams({ namespace: access.namespaces[0] })}${location.hash}`);
 }

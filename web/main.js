@@ -1,12 +1,12 @@
-// The frame of the page: navigation, search, a list, and the details of one thing beside it.
+// The page layout: navigation, search, a list pane, and a details pane for one object.
 //
 // A view is `{ load(route), draw(data, route), head() }`; only details have a head. The page loads
-// it at once, after each change, and every few seconds, because leases run out. Loading pauses
-// while the page is hidden, and never takes more than a tenth of the time.
+// a view when it opens, after each change, and every few seconds, because leases expire. Loading
+// pauses while the page is hidden, and never takes more than a tenth of the time.
 
-import { address, count, h, isOfThing, patch, several, showExact, spelled, table } from "./dom.js";
-import { access, cluster, isKnown, listen } from "./server.js";
-import { fullLabel, label, refusal } from "./question.js";
+import { address, count, h, isDetailParam, patch, plural, showExact, drawName, table } from "./dom.js";
+import { access, cluster, statusKnown, listen } from "./server.js";
+import { fullLabel, label, drawError } from "./dialog.js";
 import { find } from "./search.js";
 import * as login from "./login.js";
 import * as now from "./now.js";
@@ -17,37 +17,40 @@ import * as services from "./services.js";
 import * as members from "./members.js";
 import * as events from "./events.js";
 
-const PLACES = { now, locks, work, data, services, cluster: members, events };
-const THINGS = Object.assign({}, ...Object.values(PLACES).map(place => place.things ?? {}));
+const SECTIONS = { now, locks, work, data, services, cluster: members, events };
+const DETAIL_VIEWS = Object.assign({}, ...Object.values(SECTIONS).map(section => section.detailViews ?? {}));
 
-/** Time between two reads of a view: after a change, and without one. */
-const SOON = 1_000;
-const LATER = 3_000;
-/** One slow response must not leave old data on the page for minutes. */
-const REST_MAX = 15_000;
-/** Time between two updates of the numbers in the navigation. */
-const MARKS = 15_000;
+/** The interval between reloads of a view: when the revision has changed, and when it has not. */
+const RELOAD_AFTER_CHANGE = 1_000;
+const RELOAD_IDLE = 3_000;
+/**
+ * The longest pause between reloads, so that one slow response cannot leave stale data on the page
+ * for minutes.
+ */
+const RELOAD_PAUSE_MAX = 15_000;
+/** The interval between updates of the problem counts in the navigation. */
+const BADGE_INTERVAL = 15_000;
 
-function route() {
-  const [place, fields] = location.hash.slice(1).split("?");
+function currentRoute() {
+  const [section, fields] = location.hash.slice(1).split("?");
   return {
     ...Object.fromEntries(new URLSearchParams(fields ?? "")),
-    place: Object.hasOwn(PLACES, place) ? place : "now",
+    section: Object.hasOwn(SECTIONS, section) ? section : "now",
   };
 }
 
 class Pane {
   constructor(root) {
-    Object.assign(this, { root, view: null, turn: 0, rest: 0, readAt: 0, revision: null });
+    Object.assign(this, { root, view: null, generation: 0, rest: 0, readAt: 0, revision: null });
   }
 
   /**
-   * `what` identifies the content. If it is the same, the old data stays until the new data is
-   * there.
+   * Switches to a view. If `contentKey` is unchanged, the old data stays until the new data has
+   * loaded.
    */
-  show(view, where, what) {
-    const isOther = what !== this.what || where.after !== this.where.after;
-    Object.assign(this, { view, where, what, data: undefined, error: null, rest: 0, revision: null });
+  show(view, route, contentKey) {
+    const isOther = contentKey !== this.contentKey || route.after !== this.route.after;
+    Object.assign(this, { view, route, contentKey, data: undefined, error: null, rest: 0, revision: null });
     this.root.hidden = !view;
     if (isOther) {
       this.root.replaceChildren(h("div", {}, view?.head?.(), view ? h("p", { class: "quiet" }, "Loading…") : null));
@@ -57,8 +60,8 @@ class Pane {
   }
 
   /**
-   * Reads again when it is time, and at once if the member or the majority was lost or has
-   * returned: a read that began before may wait for a long time.
+   * Reloads the view when it is due, and immediately if the member or the majority was lost or has
+   * returned, because a read that is already in flight may block for a long time.
    */
   tick() {
     if (!this.view || document.hidden || !this.root.offsetParent) return;
@@ -66,17 +69,17 @@ class Pane {
     if (this.busy) return;
     const passed = performance.now() - this.readAt;
     const hasChanged = this.revision !== cluster.status?.revision;
-    if (passed >= Math.max(this.rest, hasChanged ? SOON : LATER)) this.read();
+    if (passed >= Math.max(this.rest, hasChanged ? RELOAD_AFTER_CHANGE : RELOAD_IDLE)) this.read();
   }
 
   /** Loads and draws the view. The response is dropped if another read has begun since. */
   async read() {
     if (!this.view) return;
-    const { where } = this;
-    const turn = (this.turn += 1);
+    const { route } = this;
+    const generation = (this.generation += 1);
     this.busy = true;
-    await isKnown;
-    if (turn !== this.turn) return;
+    await statusKnown;
+    if (generation !== this.generation) return;
     this.majority = cluster.status?.has_majority;
     this.live = cluster.live;
     this.revision = cluster.status?.revision;
@@ -84,57 +87,60 @@ class Pane {
     let data,
       error = null;
     try {
-      data = await this.view.load(where);
+      data = await this.view.load(route);
     } catch (failure) {
       error = failure;
     }
-    if (turn !== this.turn) return;
+    if (generation !== this.generation) return;
     this.error = error;
     if (!error) this.data = data;
     this.draw();
     menu();
-    // The layout of a long table counts as part of the time.
+    // Wait for the next frame, so that the measured time includes the layout of a long table.
     await new Promise(done => requestAnimationFrame(() => setTimeout(done)));
-    if (turn !== this.turn) return;
+    if (generation !== this.generation) return;
     this.busy = false;
     this.readAt = performance.now();
-    this.rest = Math.min(10 * (this.readAt - began), REST_MAX);
+    this.rest = Math.min(10 * (this.readAt - began), RELOAD_PAUSE_MAX);
   }
 
-  /** The drawn view. It can fail if the page is older than the member, or has a bug. */
+  /**
+   * Renders the view, or an error if rendering fails because the page is older than the member or
+   * has a bug.
+   */
   content() {
     try {
-      return this.view.draw(this.data, this.where);
+      return this.view.draw(this.data, this.route);
     } catch (failure) {
       reportError(failure);
-      const says = "This could not be shown. The member may have been upgraded: reload the page.";
-      return h("p", { class: "refusal", role: "alert" }, says);
+      const text = "This could not be displayed. The member may have been upgraded: reload the page.";
+      return h("p", { class: "refusal", role: "alert" }, text);
     }
   }
 
   draw() {
     if (!this.view || (this.data === undefined && !this.error)) return;
     const old = this.data !== undefined && (this.error || !cluster.live || cluster.status?.has_majority === false);
-    // The alarm at the top already says that the member does not answer.
+    // The banner at the top already reports that the member is not responding.
     const isKnownError = (!cluster.live || cluster.isLoggedOut) && this.data !== undefined;
     const next = h(
       "div",
       { class: old ? "old" : null },
-      // Always there, because on a phone it has the only way to close the details.
+      // Always render the header: on a phone it has the only way to close the details.
       this.view.head?.(),
       this.error && !isKnownError
-        ? h("div", { key: "error", class: "error" }, h("p", {}, "Could not load this."), refusal(this.error))
+        ? h("div", { key: "error", class: "error" }, h("p", {}, "Could not load this."), drawError(this.error))
         : null,
       this.data === undefined ? null : h("div", { key: "view" }, this.content()),
     );
     const hadFocus = this.root.contains(document.activeElement);
     patch(this.root.firstChild, next);
-    // The element with the focus may be gone, such as the button that was pressed.
+    // The focused element, such as the button that was just pressed, may have been removed.
     if (hadFocus && !this.root.contains(document.activeElement)) this.root.focus({ preventScroll: true });
   }
 }
 
-// ---- The frame ----
+// ---- Layout ----
 
 const search = h("input", {
   id: "search",
@@ -146,10 +152,10 @@ const search = h("input", {
   "data-keep": true,
 });
 const found = h("div", { id: "found", hidden: true });
-const places = h("nav", { "aria-label": "Places" });
+const nav = h("nav", { "aria-label": "Sections" });
 const alarm = h("p", { id: "trouble", hidden: true });
 const health = h("p", { id: "health", role: "status" });
-const list = h("section", { id: "list", "aria-label": "Place", tabindex: -1 });
+const list = h("section", { id: "list", "aria-label": "Section", tabindex: -1 });
 const open = h("aside", { id: "open", "aria-label": "Details", tabindex: -1 });
 
 function frame() {
@@ -177,49 +183,56 @@ function frame() {
       health,
       login.frame,
     ),
-    places,
+    nav,
     h("main", {}, alarm, list, open),
   );
 }
 
 const panes = [new Pane(list), new Pane(open)];
-let shown = "";
+let listKey = "";
 let isStarted = false;
 
 function menu() {
-  const { place } = route();
-  const links = Object.entries(PLACES).map(([name, { title }]) => {
+  const { section } = currentRoute();
+  const links = Object.entries(SECTIONS).map(([name, { title }]) => {
     const [number, tone] = now.badge(name);
-    const says = `${several(number, "thing")} to look at`;
-    const mark = number ? [" ", h("strong", { class: tone, title: says }, count(number))] : null;
-    return h("a", { href: `#${name}`, "aria-current": name === place ? "page" : null }, title, mark);
+    const text = `${plural(number, "problem")} to check`;
+    const mark = number ? [" ", h("strong", { class: tone, title: text }, count(number))] : null;
+    return h("a", { href: `#${name}`, "aria-current": name === section ? "page" : null }, title, mark);
   });
-  patch(places, h("nav", { "aria-label": "Places" }, links));
+  patch(nav, h("nav", { "aria-label": "Sections" }, links));
 }
 
-function go() {
-  const where = route();
-  const view = PLACES[where.place];
+function navigate() {
+  const route = currentRoute();
+  const view = SECTIONS[route.section];
   menu();
-  const { kind, name } = where;
-  // Fields with a dot only sort and filter the rows that were read: see `sorted`.
-  const ofList = JSON.stringify(Object.entries(where).filter(([field]) => !isOfThing(field) && !field.includes(".")));
-  if (shown !== ofList) {
-    shown = ofList;
+  const { kind, name } = route;
+  // Parameters with a dot only sort and filter rows that are already loaded: see `sortableTable`.
+  const ofList = JSON.stringify(
+    Object.entries(route).filter(([field]) => !isDetailParam(field) && !field.includes(".")),
+  );
+  if (listKey !== ofList) {
+    listKey = ofList;
     list.setAttribute("aria-label", view.title);
-    panes[0].show(view, where, where.place);
+    panes[0].show(view, route, route.section);
   } else {
-    panes[0].where = where;
+    panes[0].route = route;
     panes[0].draw();
   }
-  const thing = Object.hasOwn(THINGS, kind) ? THINGS[kind] : null;
-  const before = panes[1].what && panes[1].where;
-  panes[1].show(thing && { ...thing, head: () => head(kind, name, thing) }, where, thing && `${kind} ${name}`);
-  // On a small screen the details cover the list. Afterwards, the row must be scrolled into view.
+  const detailView = Object.hasOwn(DETAIL_VIEWS, kind) ? DETAIL_VIEWS[kind] : null;
+  const before = panes[1].contentKey && panes[1].route;
+  panes[1].show(
+    detailView && { ...detailView, head: () => head(kind, name, detailView) },
+    route,
+    detailView && `${kind} ${name}`,
+  );
+  // On a small screen the details cover the list, so the row must be scrolled into view when they
+  // close.
   const isCovered = !list.offsetParent;
-  document.body.classList.toggle("opened", Boolean(thing));
+  document.body.classList.toggle("opened", Boolean(detailView));
   title();
-  if (isStarted) follow(before, thing && where, isCovered);
+  if (isStarted) follow(before, detailView && route, isCovered);
   isStarted = true;
 }
 
@@ -235,30 +248,30 @@ function follow(before, after, wasCovered) {
   back?.focus({ preventScroll: !wasCovered });
 }
 
-function head(kind, name, thing) {
+function head(kind, name, detailView) {
   return h(
     "header",
-    { key: "head", class: "thing" },
+    { key: "head", class: "details-head" },
     h(
       "div",
       {},
-      h("p", { class: "quiet" }, thing.title),
-      h("h2", {}, spelled((thing.shown ?? String)(name) || "(no name)")),
+      h("p", { class: "quiet" }, detailView.title),
+      h("h2", {}, drawName((detailView.displayName ?? String)(name) || "(no name)")),
     ),
     h("a", { href: address(), "aria-label": "Close the details", class: "close" }, "×"),
   );
 }
 
 function title() {
-  const { place: at, kind, name } = route();
-  document.title = `${(name && THINGS[kind]?.shown?.(name)) || name || PLACES[at].title} · ${fullLabel()}`;
+  const { section: at, kind, name } = currentRoute();
+  document.title = `${(name && DETAIL_VIEWS[kind]?.displayName?.(name)) || name || SECTIONS[at].title} · ${fullLabel()}`;
 }
 
 /**
- * The state of the members as the views show it. When it changes, they are drawn at once: on a busy
- * machine, the next read may be far away.
+ * The member status that the views last rendered. When it changes, they are redrawn immediately,
+ * because on a busy machine the next reload may be much later.
  */
-let shownMembers = "";
+let renderedMembers = "";
 
 function onStatus() {
   const { status, live, isLoggedOut } = cluster;
@@ -269,14 +282,14 @@ function onStatus() {
   patch(health, h("p", { id: "health", role: "status", class: tone }, at, word));
   const wrong = now.trouble();
   // The age is outside of the alert, or a screen reader would repeat the alert every second.
-  const old = wrong ? now.oldness() : null;
+  const old = wrong ? now.dataAge() : null;
   const again = isLoggedOut && h("button", { type: "button", onclick: () => location.reload() }, "Log in again");
   patch(alarm, h("p", { id: "trouble", hidden: !wrong }, h("span", { role: "alert" }, wrong), " ", again || old));
   title();
   const members = status?.members.map(member => [member.name, member.connected, member.leader]);
-  const before = shownMembers;
-  shownMembers = JSON.stringify([live, status?.has_majority, members]);
-  if (shownMembers !== before) panes.forEach(pane => pane.draw());
+  const before = renderedMembers;
+  renderedMembers = JSON.stringify([live, status?.has_majority, members]);
+  if (renderedMembers !== before) panes.forEach(pane => pane.draw());
   for (const pane of panes) pane.tick();
   menu();
 }
@@ -287,21 +300,21 @@ const PAUSE = 150;
 let searching = 0;
 
 async function onSearch() {
-  const turn = (searching += 1);
+  const generation = (searching += 1);
   const text = search.value;
   found.hidden = !text;
   if (!text) return;
   // Wait until the user stops typing.
   await new Promise(done => setTimeout(done, PAUSE));
-  if (turn !== searching) return;
+  if (generation !== searching) return;
   const results = await find(text);
-  if (turn !== searching) return;
+  if (generation !== searching) return;
   found.replaceChildren();
   found.replaceChildren(
     table({
       id: "results",
       label: "Found names",
-      rows: results.things,
+      rows: results.matches,
       key: row => `${row.kind} ${row.name}`,
       columns: [
         [
@@ -309,11 +322,11 @@ async function onSearch() {
           row =>
             h(
               "a",
-              { href: `#${row.place}?${new URLSearchParams({ kind: row.kind, name: row.name })}`, onclick: leave },
-              row.shown ?? row.name,
+              { href: `#${row.section}?${new URLSearchParams({ kind: row.kind, name: row.name })}`, onclick: leave },
+              row.displayName ?? row.name,
             ),
         ],
-        ["Kind", row => THINGS[row.kind].title],
+        ["Kind", row => DETAIL_VIEWS[row.kind].title],
       ],
       empty: results.failed.length
         ? ""
@@ -323,8 +336,8 @@ async function onSearch() {
             ? "No name contains this."
             : "No name that you may see contains this.",
     }),
-    ...results.failed.map(what => h("p", { class: "refusal" }, `Could not load ${what}`)),
-    results.more && results.things.length
+    ...results.failed.map(failure => h("p", { class: "refusal" }, `Could not load ${failure}`)),
+    results.more && results.matches.length
       ? h("p", { class: "quiet" }, "There may be more. Type more of the name.")
       : "",
   );
@@ -356,7 +369,8 @@ search.parentNode.addEventListener("focusout", event => {
   if (!search.parentNode.contains(event.relatedTarget)) found.hidden = true;
 });
 search.addEventListener("focus", () => (found.hidden = !search.value));
-// A double click counts once: the second click would hit what has just appeared under the pointer.
+// Ignore the second click of a double click: it would hit whatever has just appeared under the
+// pointer.
 document.addEventListener(
   "click",
   event => {
@@ -368,7 +382,7 @@ document.addEventListener(
   true,
 );
 document.addEventListener("keydown", event => {
-  // The same for Enter that is held down: it would confirm the dialog that has just opened.
+  // Ignore auto-repeat of Enter: it would confirm the dialog that has just opened.
   if (event.repeat && event.key === "Enter" && !event.target.closest("textarea")) event.preventDefault();
   if (event.key === "/" && !event.target.closest("input, textarea, select, dialog")) {
     event.preventDefault();
@@ -376,31 +390,31 @@ document.addEventListener("keydown", event => {
   }
   // In a dialog, Escape only closes the dialog.
   const isFree = !event.target.closest("input, textarea, select") && !document.querySelector("dialog[open]");
-  if (event.key === "Escape" && isFree && panes[1].what) location.hash = address();
+  if (event.key === "Escape" && isFree && panes[1].contentKey) location.hash = address();
 });
-addEventListener("hashchange", go);
+addEventListener("hashchange", navigate);
 addEventListener("status", onStatus);
 let reader;
 addEventListener("access", () => {
-  login.enter();
-  login.settle();
+  login.updateDialog();
+  login.redirectToNamespace();
   login.draw();
   const before = reader;
   reader = JSON.stringify([access.mode, access.user, access.permissions]);
-  // The first read has waited for the login anyway.
+  // No reload is needed for the first login, because the initial load waits for it.
   if (before && before !== reader) panes.forEach(pane => pane.read());
   else panes.forEach(pane => pane.draw());
 });
 addEventListener("redraw", () => panes.forEach(pane => pane.draw()));
 addEventListener("changed", () => {
-  go();
+  navigate();
   panes[0].read();
 });
 document.addEventListener("visibilitychange", () => panes.forEach(pane => pane.tick()));
-setInterval(() => panes.forEach(pane => pane.tick()), SOON);
-// The navigation shows the numbers of problems, whatever place is open.
-const mark = () => document.hidden || route().place === "now" || now.load().then(menu);
-setInterval(mark, MARKS);
-isKnown.then(mark);
-go();
+setInterval(() => panes.forEach(pane => pane.tick()), RELOAD_AFTER_CHANGE);
+// Keep the problem counts in the navigation up to date, whichever section is open.
+const mark = () => document.hidden || currentRoute().section === "now" || now.load().then(menu);
+setInterval(mark, BADGE_INTERVAL);
+statusKnown.then(mark);
+navigate();
 listen();

@@ -1,15 +1,17 @@
-// The cluster: members, sessions of clients, APIs of this port, and users.
+// The Cluster section: members, client sessions, the APIs on this port, and users.
 
-import { copied, count, facts, h, link, since, size, state, table } from "./dom.js";
-import { counted, lease, listed, tab, to, top } from "./lists.js";
-import { button, command, drawReply, shell } from "./question.js";
-import { isRoot } from "./rights.js";
+import { copyButton, count, facts, h, link, since, size, state, table } from "./dom.js";
+import { numberColumn, lease, namedList, tab, to, top } from "./lists.js";
+import { button, command, drawResponse, shell } from "./dialog.js";
+import { isRoot } from "./permissions.js";
 import { all, cluster, get, isUp } from "./server.js";
 import * as users from "./users.js";
 
 export const title = "Cluster";
 
-/** The stream contains the members, so they are shown even if the sessions cannot be read. */
+/**
+ * Members come from the status stream, so they are displayed even if the sessions cannot be read.
+ */
 export async function load({ part, after }) {
   if (part === "users") return { of: await users.load() };
   return { sessions: await all("sessions", { after }).catch(error => error) };
@@ -27,23 +29,23 @@ const health = (member, own) =>
       : state("done", "up")
     : state("wrong", "down");
 
-export function draw({ of, sessions }, where) {
+export function draw({ of, sessions }, route) {
   const links = PARTS.map(([part, text]) =>
-    tab(to({ place: where.place, part }, {}), part === (where.part ?? ""), text),
+    tab(to({ section: route.section, part }, {}), part === (route.part ?? ""), text),
   );
   const head = [top(title), h("p", { class: "tabs" }, links)];
-  return [head, of === undefined ? drawMembers(sessions, where) : users.draw(of)];
+  return [head, of === undefined ? drawMembers(sessions, route) : users.draw(of)];
 }
 
-function drawMembers(sessions, where) {
+function drawMembers(sessions, route) {
   const { status } = cluster;
   const members = [...(status?.members ?? [])].sort((a, b) => (a.name < b.name ? -1 : 1));
   const zookeeper = status?.zookeeper;
   const lead = member =>
     button("Make leader", {
       title: `Make ${member.name} the leader?`,
-      go: "Make leader",
-      says: "Writes wait for a moment.",
+      confirmLabel: "Make leader",
+      description: "Writes wait for a moment.",
       call: "members:move-leader",
       message: () => ({ id: member.id }),
       shell: command("member move-leader", [], [member.name]),
@@ -75,7 +77,7 @@ function drawMembers(sessions, where) {
           ["Revision", count(status.revision)],
           ["State", `${size(status.memory_used_bytes)} of ${size(status.memory_hard_limit_bytes)}`],
           ["On disk", size(status.db_bytes)],
-          // Other users do not get these numbers.
+          // The server reports these counts only to root.
           ["Keys", isRoot() && count(status.keys)],
           ["Watchers", isRoot() && count(status.watchers)],
           ["This member", [status.name, ", up for ", since(status.uptime_ms)]],
@@ -88,13 +90,13 @@ function drawMembers(sessions, where) {
             ["Address", zookeeper.address || "none at this member"],
             ["Connections", isRoot() && count(zookeeper.connections)],
             ["Watches", isRoot() && count(zookeeper.watches)],
-            ["Nodes", isRoot() && h("a", { href: "#data?part=nodes" }, count(zookeeper.nodes))],
+            ["Znodes", isRoot() && h("a", { href: "#data?part=nodes" }, count(zookeeper.nodes))],
           ]),
         ]
       : null,
     h("h2", {}, "Sessions"),
-    drawReply(sessions, found => [
-      listed("sessions", where, {
+    drawResponse(sessions, found => [
+      namedList("sessions", route, {
         id: "sessions",
         label: "Sessions",
         ...found,
@@ -110,7 +112,7 @@ function drawMembers(sessions, where) {
           ["Host", session => h("strong", {}, session.metadata.host), null, session => session.metadata.host ?? ""],
           ["For", session => since(session.age_ms), null, "age_ms"],
           ["Lease", session => lease(session.remaining_ms)],
-          counted("Owns", "owned_count"),
+          numberColumn("Owns", "owned_count"),
           ["Kind", session => session.lease && "etcd lease"],
         ],
         empty: "No client has a session.",
@@ -136,7 +138,7 @@ function drawMembers(sessions, where) {
 }
 
 /**
- * The kind of link for each thing that a session owns, and the verb if it does not simply hold it.
+ * For each kind of object that a session can own: its link type, and the verb if it is not "holds".
  * `pool/id` and `service/instance` link to the pool and the service.
  */
 const OWNED = {
@@ -162,8 +164,8 @@ const session = {
     return [
       h("p", { class: "lead" }, session.name || "A session without a name", ", alive for ", since(session.age_ms), "."),
       facts([
-        ["Id", copied(session.id)],
-        ["Token", copied(session.token)],
+        ["Id", copyButton(session.id)],
+        ["Token", copyButton(session.token)],
         ["Lease", lease(session.remaining_ms)],
         ...Object.entries(session.metadata),
       ]),
@@ -177,16 +179,17 @@ const session = {
           ["Relation", one => OWNED[one.kind][1] ?? "holds"],
           ["Name", owned],
           ["Kind", one => OWNED[one.kind][0]],
-          ["Token", one => one.token !== "0" && copied(one.token)],
+          ["Token", one => one.token !== "0" && copyButton(one.token)],
         ],
         empty: "Nothing.",
       }),
       button("End session", {
         title: `End the session ${session.name || session.id}?`,
-        go: "End session",
+        confirmLabel: "End session",
         harmful: true,
-        isGone: true,
-        says: "Its locks go to the next waiters, and its keys are deleted. The client notices it at its next renewal.",
+        closesDetails: true,
+        description:
+          "Its locks go to the next waiters, and its keys are deleted. The client notices it at its next renewal.",
         call: "sessions:end",
         message: () => ({ id: session.id, token: session.token }),
         shell: command("session delete", ["--token", session.token], [session.id]),
@@ -195,4 +198,4 @@ const session = {
   },
 };
 
-export const things = { session, ...users.things };
+export const detailViews = { session, ...users.detailViews };

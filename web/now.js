@@ -1,30 +1,39 @@
-// The start page: whether all is well, and which problems need a decision.
+// The start page: overall health, and the problems that need a decision.
 
-import { ago, count, h, link, now, several, since, span, state, verb } from "./dom.js";
+import { ago, count, h, link, now, plural, since, span, state, verb } from "./dom.js";
 import { chart, lanes } from "./lanes.js";
 import { holder } from "./locks.js";
-import { command, shell } from "./question.js";
-import { isRoot, may, sees } from "./rights.js";
+import { command, shell } from "./dialog.js";
+import { isRoot, may, mayReadAll } from "./permissions.js";
 import { access, all, cluster, get, isUp, namespace } from "./server.js";
 import { isDown } from "./services.js";
-import { decisions, named } from "./work.js";
+import { decisions, recordName } from "./work.js";
 
 export const title = "Now";
 
-/** A lock that others wait for is reported after this time, unless it is usually held as long. */
+/**
+ * A contended lock is reported once it has been held for this time, unless such long holds are
+ * usual for it.
+ */
 const LONG_HELD = 10 * 60_000;
 const HISTORIES_MAX = 20;
 const DISK_LOW = 1 << 30;
 const NAMESPACES_MAX = 100;
-/** A queue without a worker is checked twice, because workers are absent between two jobs. */
-const MOMENT = 300;
+/**
+ * A queue without a worker is checked again after this delay, because workers are briefly absent
+ * between jobs.
+ */
+const RECHECK_DELAY = 300;
 /** Jobs that have waited longer than this are shown under "Waiting". */
 const LONG_READY = 10_000;
-/** Rows of one kind, so that many small problems do not hide a large one. */
-const SHOWN = 5;
-const WAITS_SHOWN = 12;
+/**
+ * The maximum number of rows per kind of problem, so that many small problems do not hide a large
+ * one.
+ */
+const ROWS_MAX = 5;
+const WAITS_MAX = 12;
 
-/** The kinds that are checked for problems. */
+/** The kinds of objects that are checked for problems. */
 const CHECKED = ["idempotency", "queues", "schedules", "services", "locks"];
 
 const isIdle = queue =>
@@ -34,13 +43,13 @@ async function queues(of) {
   const before = await all("queues", of);
   const idle = new Map(before.rows.filter(isIdle).map(queue => [queue.name, queue.ready]));
   if (!idle.size) return before;
-  await new Promise(done => setTimeout(done, MOMENT));
+  await new Promise(done => setTimeout(done, RECHECK_DELAY));
   const queues = await all("queues", of);
   for (const queue of queues.rows) queue.isIdle = isIdle(queue) && Number(queue.ready) >= Number(idle.get(queue.name));
   return queues;
 }
 
-/** What is read of a namespace. Each part can fail without the others. */
+/** The lists that are read from each namespace. Each can fail independently. */
 const PARTS = {
   attempts: of => all("idempotency", { ...of, all_scopes: true, state: "needs-reconcile" }, "records"),
   queues,
@@ -50,7 +59,7 @@ const PARTS = {
   pools: of => all("pools", { ...of, waited: true }),
 };
 
-/** Reads what may be a problem in one namespace. */
+/** Reads the objects of one namespace that may indicate a problem. */
 async function check(name) {
   const read = await Promise.allSettled(Object.values(PARTS).map(part => part({ namespace: name })));
   const of = { name, failed: [], cut: [] };
@@ -61,7 +70,8 @@ async function check(name) {
     // NOT_FOUND: the namespace has just been deleted.
     if (reason && reason.code !== "NOT_FOUND") of.failed.push(`${part}: ${reason.message}`);
   });
-  // A holder that publishes a value is an elected leader, and is meant to stay.
+  // A holder that publishes a value is an elected leader, and is expected to hold its lock for a
+  // long time.
   const long = of.locks.filter(({ holders: [first] }) => first?.held_ms > LONG_HELD && !first.value);
   if (long.length > HISTORIES_MAX) of.cut.push("locks");
   const checked = long.sort((a, b) => b.waited_ms - a.waited_ms).slice(0, HISTORIES_MAX);
@@ -70,18 +80,18 @@ async function check(name) {
   return of;
 }
 
-/** How long earlier holders took at most: a nightly backup takes long every night. */
+/** The longest earlier hold of a lock, as a baseline: a nightly backup is slow every night. */
 async function longestHold(name, namespace) {
   const { lock } = await get("locks", { name, namespace: namespace || "default", waiters_limit: 1 }).catch(() => ({}));
   const before = lock?.events.filter(event => event.kind === "released").map(event => Number(event.after_ms)) ?? [];
   return Math.max(0, ...before);
 }
 
-/** The number of problems by place and the tone of the worst, as of the last read. */
+/** For each section, the number of problems and the colour of the worst, as of the last read. */
 let badges = {};
 
-export function badge(place) {
-  if (place !== "cluster" || !cluster.status) return badges[place] ?? [0];
+export function badge(section) {
+  if (section !== "cluster" || !cluster.status) return badges[section] ?? [0];
   const number = alarms().length + voters().filter(member => !isUp(member)).length;
   return [number, condition()[0] === "lost" ? "wrong" : "waiting"];
 }
@@ -89,21 +99,22 @@ export function badge(place) {
 export async function load() {
   const names = access.namespaces.filter(name => name !== (namespace || "default"));
   const [own, others] = [await check(namespace), []];
-  // One after the other, so that calls for the user's next click do not wait behind all of them.
+  // Check namespaces sequentially, so that the user's next request does not queue behind all of
+  // them.
   for (const name of names.slice(0, NAMESPACES_MAX)) others.push(await check(name));
   badges = {};
-  for (const [place, , what, pick] of KINDS) {
+  for (const [section, , problem, pick] of KINDS) {
     const { length } = pick(own);
-    if (length) (badges[place] ??= [0, WARNINGS.includes(what) ? "waiting" : "wrong"])[0] += length;
+    if (length) (badges[section] ??= [0, WARNINGS.includes(problem) ? "waiting" : "wrong"])[0] += length;
   }
   return { own, others, isCut: names.length > NAMESPACES_MAX };
 }
 
-/** Why the shown data may be old, or null. */
+/** Why the displayed data may be stale, or null. */
 export function trouble() {
-  const { status, live, why, isLoggedOut } = cluster;
-  if (isLoggedOut) return "Your login to the proxy in front of this page has expired.";
-  if (!live) return `This member does not answer: ${why}.`;
+  const { status, live, reason, isLoggedOut } = cluster;
+  if (isLoggedOut) return "Your login to the proxy for this page has expired.";
+  if (!live) return `This member is not responding: ${reason}.`;
   if (status.has_majority) return null;
   const down = status.members
     .filter(member => !isUp(member))
@@ -112,8 +123,8 @@ export function trouble() {
   return `No majority: changes are not possible. Down: ${down.join(" and ") || "unknown"}.`;
 }
 
-/** The age of the shown data. */
-export const oldness = () =>
+/** Describes the age of the displayed data. */
+export const dataAge = () =>
   cluster.status && ["This data is old", cluster.readAt ? [": last updated ", ago(now() - cluster.readAt)] : "", "."];
 
 const voters = () => cluster.status.members.filter(member => member.role === "VOTER");
@@ -139,14 +150,14 @@ function headline(problems, { failed, cut }) {
   const leader = status.members.find(member => member.id === status.leader)?.name;
   const members =
     all.length > 1 ? `${all.length - down.length} of ${all.length} members are up, ${leader} leads. ` : "";
-  const locks = `${several(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
-  const callers = `${several(status.waiters, "caller")} ${verb(status.waiters, "wait")}`;
-  // These numbers include all namespaces.
+  const locks = `${plural(status.locks, "lock")} ${verb(status.locks, "are", "is")} held`;
+  const callers = `${plural(status.waiters, "caller")} ${verb(status.waiters, "wait")}`;
+  // The lock and waiter counts cover all namespaces.
   const counts = isRoot() ? `${access.namespaces.length > 1 ? "In all namespaces, " : ""}${locks}, ${callers}.` : "";
   const full = status.alarms.includes("NOSPACE") && `${status.name} has no space left, and refuses most writes.`;
-  const says = full || (down.length ? loss(down, all.length) : verdict(problems, failed, cut));
+  const message = full || (down.length ? loss(down, all.length) : verdict(problems, failed, cut));
   return [
-    h("h1", { class: down.length || problems ? "wrong" : says === WELL && "done" }, says),
+    h("h1", { class: down.length || problems ? "wrong" : message === WELL && "done" }, message),
     h("p", { class: "quiet" }, members, counts),
     cut.length ? h("p", { class: "quiet" }, `There are too many ${cut.join(" and ")} to check all of them.`) : null,
   ];
@@ -155,16 +166,16 @@ function headline(problems, { failed, cut }) {
 function loss(down, voters) {
   const spare = voters - down.length - Math.floor(voters / 2) - 1;
   const then =
-    spare > 0 ? `The cluster can lose ${several(spare, "more member")}.` : "Losing one more member stops writes.";
+    spare > 0 ? `The cluster can lose ${plural(spare, "more member")}.` : "Losing one more member stops writes.";
   return `${down.join(" and ")} ${verb(down.length, "are", "is")} down. ${then}`;
 }
 
 function verdict(problems, failed, cut) {
   if (problems)
-    return `${cut.length ? "At least " : ""}${several(problems, "thing")} ${verb(problems, "need")} attention.`;
+    return `${cut.length ? "At least " : ""}${plural(problems, "problem")} ${verb(problems, "need")} attention.`;
   if (failed.length) return "Some data could not be loaded.";
   if (cut.length) return "No problems found, but not everything was checked.";
-  if (CHECKED.every(kind => sees(kind))) return WELL;
+  if (CHECKED.every(kind => mayReadAll(kind))) return WELL;
   return CHECKED.some(kind => may("read", kind))
     ? "No problems found in what you may see."
     : "Your roles do not let you see possible problems.";
@@ -181,7 +192,7 @@ const examples = () =>
       ["One at a time", command("lock", [], ["demo", "sleep", "30"])],
       ["Only once, even if you repeat it", command("once", [], ["order=42", "echo", "charged"])],
       ["A job for a worker", command("queue put", [], ["mails", "hello"])],
-    ].map(([why, line]) => h("div", { class: "panel" }, why, shell(line))),
+    ].map(([caption, line]) => h("div", { class: "panel" }, caption, shell(line))),
     h("p", { class: "lead" }, h("a", { href: "./tour/" }, "Take the tour"), " to see the problems that Tenure solves."),
   );
 
@@ -205,7 +216,7 @@ function alarms() {
       ? ["The memory is full: changes that need more are refused"]
       : []),
     ...others.filter(member => member.role !== "VOTER" && !isUp(member)).map(member => `${member.name} is down`),
-    // These lines and the headline already name the members that are down.
+    // Skip alarms about members that are down: the lines above and the headline already name them.
     ...texts.filter(text => !down.some(name => text.includes(name))),
     ...access.full.map(name => `The namespace ${name} is full: changes that need more are refused`),
     ...status.members
@@ -217,15 +228,15 @@ function alarms() {
 
 const critical = service => {
   const all = ["passing", "warning", "critical", "draining"].reduce((sum, health) => sum + Number(service[health]), 0);
-  const says = `${service.critical} of ${several(all, "instance")} critical`;
-  return [link("service", service.service), state(isDown(service) ? "wrong" : "waiting", says)];
+  const message = `${service.critical} of ${plural(all, "instance")} critical`;
+  return [link("service", service.service), state(isDown(service) ? "wrong" : "waiting", message)];
 };
 
 const WARNINGS = ["without workers", "partly critical", "held unusually long"];
 
 /**
- * Each kind of problem: its place, the thing, what is wrong, how to find it in a namespace, and its
- * row.
+ * For each kind of problem: its section, the kind of object, a description, a function that finds
+ * it in a namespace, and a function that renders its row.
  */
 const KINDS = [
   ["services", "service", "down", of => of.services.filter(isDown), critical],
@@ -242,7 +253,7 @@ const KINDS = [
     "with an unknown outcome",
     of => of.attempts,
     record => [
-      link("once", named(record), record.key),
+      link("once", recordName(record), record.key),
       wrong("outcome unknown"),
       h("span", {}, "for ", since(record.since_ms), record.note ? ` · ${record.note}` : ""),
       decisions(record),
@@ -253,7 +264,7 @@ const KINDS = [
     "queue",
     "with dead jobs",
     of => of.queues.filter(queue => Number(queue.dead)),
-    queue => [link("queue", queue.name), wrong(several(queue.dead, "dead job"))],
+    queue => [link("queue", queue.name), wrong(plural(queue.dead, "dead job"))],
   ],
   [
     "work",
@@ -272,7 +283,7 @@ const KINDS = [
     of => of.queues.filter(queue => queue.isIdle),
     queue => [
       link("queue", queue.name),
-      state("waiting", `${several(queue.ready, "job")} and no worker`),
+      state("waiting", `${plural(queue.ready, "job")} and no worker`),
       h("span", {}, "for ", since(queue.oldest_ready_ms)),
     ],
   ],
@@ -287,7 +298,7 @@ const KINDS = [
     "locks",
     "lock",
     "held unusually long",
-    // All of them count as one problem.
+    // All long-held locks together count as one problem.
     of => (of.long.length ? [of.long] : []),
     locks => [
       state("waiting", "Held unusually long while others wait:"),
@@ -310,25 +321,27 @@ function problems({ own, others }) {
   const texts = alarms();
   const rows = texts.map(text => [-1, h("li", { key: text }, wrong(text))]);
   let all = texts.length;
-  // Other namespaces have one row each. Its link leads to the details.
+  // Each other namespace gets one summary row, which links to that namespace.
   for (const of of others) {
-    const numbers = KINDS.map(([, kind, what, pick], at) => [pick(of).length, kind, what, at]);
+    const numbers = KINDS.map(([, kind, problem, pick], at) => [pick(of).length, kind, problem, at]);
     const kinds = numbers.filter(([number]) => number);
     if (!kinds.length) continue;
     all += kinds.reduce((sum, [number]) => sum + number, 0);
     const href = `?${new URLSearchParams(of.name === "default" ? "" : { namespace: of.name })}#now`;
-    const says = kinds.map(([number, kind, what]) => `${several(number, kind)} ${what}`).join(", ");
-    const row = h("li", { key: `namespace ${of.name}` }, "Namespace ", h("a", { href }, of.name), wrong(says));
+    const message = kinds.map(([number, kind, problem]) => `${plural(number, kind)} ${problem}`).join(", ");
+    const row = h("li", { key: `namespace ${of.name}` }, "Namespace ", h("a", { href }, of.name), wrong(message));
     rows.push([kinds[0][3], row]);
   }
-  KINDS.forEach(([, kind, what, pick, draw], at) => {
+  KINDS.forEach(([, kind, problem, pick, draw], at) => {
     const found = pick(own);
     all += found.length;
-    const shown = found.slice(0, found.length > SHOWN + 1 ? SHOWN : found.length).map(draw);
-    // The first part is the link with its name.
-    rows.push(...shown.map(parts => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]));
-    const rest = found.length - shown.length;
-    const more = `${several(rest, `more ${kind}`)} ${what}`;
+    const visible = found.slice(0, found.length > ROWS_MAX + 1 ? ROWS_MAX : found.length).map(draw);
+    // The first part of a row is the link to the object, which serves as the row's key.
+    rows.push(
+      ...visible.map(parts => [at, h("li", { key: `${at} ${parts[0].href ?? ""}`, "data-kind": kind }, parts)]),
+    );
+    const rest = found.length - visible.length;
+    const more = `${plural(rest, `more ${kind}`)} ${problem}`;
     if (rest) rows.push([at, h("li", { key: `${at} more`, class: "quiet" }, more)]);
   });
   return [all, rows.sort(([a], [b]) => a - b).map(([, row]) => row)];
@@ -336,7 +349,7 @@ function problems({ own, others }) {
 
 /** What clients and jobs wait for, the longest wait first. */
 function waiting({ locks, pools, queues }) {
-  const callers = ({ waiter_count: number }) => `${several(number, "caller")} ${verb(number, "wait")}`;
+  const callers = ({ waiter_count: number }) => `${plural(number, "caller")} ${verb(number, "wait")}`;
   const rows = [
     ...locks.map(lock => {
       const [first] = lock.holders;
@@ -345,10 +358,10 @@ function waiting({ locks, pools, queues }) {
     ...pools.map(pool => ["pool", pool.name, pool.waited_ms, callers(pool)]),
     ...queues
       .filter(queue => Number(queue.ready) && queue.oldest_ready_ms > LONG_READY)
-      .map(queue => ["queue", queue.name, queue.oldest_ready_ms, `${several(queue.ready, "job")} ready`]),
+      .map(queue => ["queue", queue.name, queue.oldest_ready_ms, `${plural(queue.ready, "job")} ready`]),
   ].sort((a, b) => b[2] - a[2]);
   if (!rows.length) return null;
-  const bars = rows.slice(0, WAITS_SHOWN).map(([kind, name, ms, text]) => ({
+  const bars = rows.slice(0, WAITS_MAX).map(([kind, name, ms, text]) => ({
     key: `${kind} ${name}`,
     name: link(kind, name),
     bars: [{ from: Number(ms), to: 0, tone: "waiting", text }],
@@ -359,7 +372,7 @@ function waiting({ locks, pools, queues }) {
     { key: "waiting", class: "panel" },
     h("h2", {}, "Waiting"),
     lanes(bars, "What is waited for, and for how long"),
-    rows.length > WAITS_SHOWN ? h("p", { class: "quiet" }, `and ${several(rows.length - WAITS_SHOWN, "other")}`) : null,
+    rows.length > WAITS_MAX ? h("p", { class: "quiet" }, `and ${plural(rows.length - WAITS_MAX, "other")}`) : null,
   );
 }
 
@@ -368,21 +381,21 @@ export function draw(data) {
   const [all, rows] = problems(data);
   const failed = every.flatMap(of => of.failed);
   const cut = [...new Set([...every.flatMap(of => of.cut), ...(data.isCut ? ["namespaces"] : [])])];
-  const { figures } = cluster;
+  const { samples } = cluster;
   return [
     h("div", { id: "headline" }, headline(all, { failed, cut })),
-    failed.map(what => h("p", { class: "refusal", key: what }, `Could not load ${what}`)),
+    failed.map(failure => h("p", { class: "refusal", key: failure }, `Could not load ${failure}`)),
     all ? h("section", { class: "problems", "aria-label": "Problems" }, h("ul", {}, rows)) : null,
     waiting(data.own),
     isRoot() && cluster.status?.revision === NEW && access.namespaces.length < 2 ? examples() : null,
     h(
       "section",
       { class: "charts", "aria-label": "The last minutes" },
-      chart("Requests a second", figures, one => one.requests, rate),
-      chart("Changes a second", figures, one => one.changes, rate),
+      chart("Requests a second", samples, one => one.requests, rate),
+      chart("Changes a second", samples, one => one.changes, rate),
       chart(
         "Disk sync",
-        figures,
+        samples,
         one => one.sync_ms,
         ms => `${ms.toFixed(ms < 10 ? 1 : 0)} ms`,
       ),

@@ -1,18 +1,17 @@
 // Finds names of all kinds.
 //
-// The text may be anywhere in the first thousand names of each kind. Other names must begin with
-// it.
+// The first thousand names of each kind are searched by substring, and the rest only by prefix.
 
-import { KINDS, OF_CLUSTER, sees } from "./rights.js";
+import { KINDS, OF_CLUSTER, mayReadAll } from "./permissions.js";
 import { get, list } from "./server.js";
-import { listRecords, named } from "./work.js";
+import { listRecords, recordName } from "./work.js";
 
 const PAGE = 1_000;
-const SHOWN = 50;
+const RESULTS_MAX = 50;
 
 /**
- * Each kind: its place in the page, its name, the list call with fields, the rows of the response,
- * the name of a row, its text if that differs, and the field for a prefix.
+ * For each kind: its section, its name, the list call and its fields, the rows of the response, a
+ * row's name, its display name if that differs, and the request field for a prefix.
  */
 const LISTS = [
   ["locks", "lock", "locks", {}, reply => reply.locks, row => row.name, null, "prefix"],
@@ -24,7 +23,7 @@ const LISTS = [
     "idempotency",
     { all_scopes: true },
     reply => reply.records,
-    named,
+    recordName,
     row => [row.scope, row.key].filter(Boolean).join(" "),
   ],
   [
@@ -53,7 +52,7 @@ const LISTS = [
   ],
 ];
 
-/** Jobs have no names, but their ids are in logs. */
+/** Jobs have no names, but users search for the ids that they find in logs. */
 const JOB = /^\d+-\d+$/;
 
 export async function find(typed) {
@@ -64,9 +63,9 @@ export async function find(typed) {
   const failed = [];
   let more = false;
   const job = JOB.test(text) && (await get("jobs", { id: text }).catch(() => null));
-  if (job) found.set(`job ${text}`, { place: "work", kind: "job", name: text, shown: text });
+  if (job) found.set(`job ${text}`, { section: "work", kind: "job", name: text, displayName: text });
   await Promise.all(
-    LISTS.map(async ([place, kind, call, fields, rows, name, shown, prefix]) => {
+    LISTS.map(async ([section, kind, call, fields, rows, name, displayName, prefix]) => {
       try {
         const first = await list(call, { ...fields, limit: PAGE });
         const isAll = !first.next || first.next === "0";
@@ -76,19 +75,21 @@ export async function find(typed) {
           : kind === "once"
             ? (await listRecords(text, { rows: first.records, more: first.next })).rows
             : prefix
-              ? rows(await list(call, { ...fields, [prefix]: text, limit: SHOWN }))
+              ? rows(await list(call, { ...fields, [prefix]: text, limit: RESULTS_MAX }))
               : [];
         for (const row of [...rows(first), ...others]) {
-          const words = (shown ?? name)(row);
+          const words = (displayName ?? name)(row);
           if (words.toLowerCase().includes(wanted))
-            found.set(`${kind} ${name(row)}`, { place, kind, name: name(row), shown: words });
+            found.set(`${kind} ${name(row)}`, { section, kind, name: name(row), displayName: words });
         }
       } catch (error) {
         failed.push(`${call}: ${error.message}`);
       }
     }),
   );
-  const things = [...found.values()].sort((a, b) => a.shown.length - b.shown.length || (a.shown < b.shown ? -1 : 1));
-  const isAll = Object.keys(KINDS).every(kind => OF_CLUSTER.includes(kind) || sees(kind));
-  return { things: things.slice(0, SHOWN), failed, isAll, more: more || things.length > SHOWN };
+  const matches = [...found.values()].sort(
+    (a, b) => a.displayName.length - b.displayName.length || (a.displayName < b.displayName ? -1 : 1),
+  );
+  const isAll = Object.keys(KINDS).every(kind => OF_CLUSTER.includes(kind) || mayReadAll(kind));
+  return { matches: matches.slice(0, RESULTS_MAX), failed, isAll, more: more || matches.length > RESULTS_MAX };
 }

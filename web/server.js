@@ -1,4 +1,4 @@
-// The client of the member: the login, JSON calls, and the stream with the state of the cluster.
+// The API client: login, JSON calls, and the cluster status stream.
 //
 // Names are sent in the query or the body, never in the path, because proxies rewrite paths. All
 // addresses are relative, so a proxy can serve the page under any prefix. A change keeps its
@@ -12,13 +12,13 @@ const ROOT = new URL("../../", import.meta.url);
 const TIMEOUT = 10_000;
 
 /** A refused call, or one without a response. */
-export class Refusal extends Error {
+export class ApiError extends Error {
   constructor(problem) {
     super(problem.detail || problem.title);
     Object.assign(this, { code: "", title: "Failed", outcome: "none", facts: {}, ...problem });
   }
 
-  /** What happened to a change that did not succeed. */
+  /** A sentence that explains whether a failed change took effect. */
   get consequence() {
     return (
       {
@@ -33,15 +33,15 @@ export class Refusal extends Error {
 // ---- Login ----
 
 /**
- * The login is stored for this tab, so that it survives a reload. A cookie would also be sent to
- * other ports of this host and by pages of other sites. Longer storage would let in the next user
- * of the machine.
+ * The storage key of the login, which is stored per tab so that it survives a reload. A cookie
+ * would also be sent to other ports of this host and by pages of other sites. Persistent storage
+ * would let in the next user of the machine.
  */
 const STORED = `tenure ${ROOT.pathname}`;
 
-/** `{ user, token, ttl_ms }`, or null. */
+/** The current login: `{ user, token, ttl_ms }`, or null. */
 let login = null;
-/** The user may have forbidden all storage. Then the browser has no shared workers either. */
+/** False if the user has disabled all storage, in which case shared workers are unavailable too. */
 let mayStore = true;
 try {
   login = JSON.parse(sessionStorage.getItem(STORED));
@@ -57,19 +57,20 @@ function store(next) {
   } catch {}
 }
 
-/** The token is sent in a header, because proxies log addresses. */
+/** The token is sent in a header, because proxies log URLs. */
 const authorization = () => (login ? { authorization: `Bearer ${login.token}` } : {});
 
 /**
- * The mode of access control, and the user with its permissions. With `isOut`, the user must log in
- * first. `namespaces` are the visible ones; those in `full` have reached their memory limit.
+ * The access control mode, and the current user with their permissions. `isOut` means that the user
+ * must log in first. `namespaces` lists the visible namespaces, and `full` those at their memory
+ * limit.
  */
 export const access = { mode: "", user: "", roles: [], permissions: [], isOut: false, namespaces: [], full: [] };
 
 /** The last known user, whose data the page still shows. */
 export let lastUser = "";
-/** A name from a client certificate that is not the name of a user. */
-let stranger = null;
+/** The name in the client certificate, if no user has that name. */
+let unknownCertName = null;
 
 /** Whether the user can log out. Users who are identified by a certificate or a proxy cannot. */
 export const hasLogin = () => Boolean(login);
@@ -87,38 +88,42 @@ function setOut(isOut) {
   isOpen = !isOut;
 }
 
-let learned = 0;
-let answered = 0;
+let accessRequested = 0;
+let accessLoaded = 0;
 
 /**
- * Like `learn`, unless it is still running: on a slow network, each call would supersede the last.
+ * Calls `loadAccess` unless it is already running: on a slow network, each call would supersede the
+ * last.
  */
-export const refresh = () => answered === learned && learn();
+export const refresh = () => accessLoaded === accessRequested && loadAccess();
 
-/** Reads the user, its permissions and its namespaces. Only the response to the last call counts. */
-export async function learn() {
-  const turn = (learned += 1);
+/**
+ * Loads the current user, their permissions and their namespaces. Only the response to the latest
+ * call is used.
+ */
+export async function loadAccess() {
+  const generation = (accessRequested += 1);
   const { token } = login ?? {};
   // A stale read also works without a majority.
   const reply = await send("access?stale=true", {}, false).catch(error => error);
-  if (turn !== learned) return;
-  answered = turn;
-  if (reply.code === "UNAUTHENTICATED" && token) return lose(token);
-  // Another tab may have a login. The shared worker sends it first.
+  if (generation !== accessRequested) return;
+  accessLoaded = generation;
+  if (reply.code === "UNAUTHENTICATED" && token) return onUnauthenticated(token);
+  // Another tab may be logged in, so wait for the shared worker to report its login.
   if (reply.mode === "on" && !reply.user) await greeted;
-  if (turn !== learned) return;
+  if (generation !== accessRequested) return;
   if (reply.mode) {
     const { mode, user, roles, permissions, would_refuse } = reply;
     Object.assign(access, { mode, user, roles, permissions, would_refuse });
     lastUser = user || lastUser;
-    setOut(mode === "on" && !login && (!user || user === stranger));
+    setOut(mode === "on" && !login && (!user || user === unknownCertName));
   } else if (!access.mode) {
-    // Let the other calls run: their errors say what is wrong.
+    // Let the other calls proceed: their errors will explain the problem.
     setOut(false);
   }
   if (!access.isOut) {
     const reply = await send("namespaces?limit=1000&stale=true", {}, false).catch(() => null);
-    if (turn !== learned) return;
+    if (generation !== accessRequested) return;
     if (reply) {
       const isFull = ({ bytes, quota }) => Number(quota?.bytes) && Number(bytes) >= Number(quota.bytes);
       access.namespaces = reply.namespaces.map(({ name }) => name);
@@ -137,21 +142,21 @@ function reportAccess() {
   if (before !== reported) dispatchEvent(new Event("access"));
 }
 
-/** The member did not accept the token, or wants one. */
-async function lose(token) {
+/** Handles an authentication error: the member rejected the token, or requires one. */
+async function onUnauthenticated(token) {
   if (token !== login?.token) return;
   if (token) {
     store(null);
     live.refused(token);
   }
-  await learn();
+  await loadAccess();
   if (login || access.mode !== "on" || access.isOut) return;
-  stranger = access.user;
+  unknownCertName = access.user;
   setOut(true);
   reportAccess();
 }
 
-/** Logs in, or throws the refusal. */
+/** Logs in, or throws an `ApiError`. */
 export async function logIn(user, password) {
   const next = { user, ...(await send("access:login", json({ user, password }), false)) };
   onLogin({ login: next });
@@ -167,16 +172,19 @@ export function logOut() {
 
 // ---- Calls ----
 
-/** Calls without a namespace. */
+/** Matches the calls that take no namespace. */
 const OF_CLUSTER = /^(access|users|roles|namespaces|members|status)\b/;
 
-/** It is in the query of the page's address, which the links in the page do not change. */
+/**
+ * The selected namespace. It is in the query string of the page's URL, which in-page links do not
+ * change.
+ */
 export const namespace = new URLSearchParams(location.search).get("namespace") ?? "";
 
 const within = path => (namespace && !OF_CLUSTER.test(path) ? { namespace } : {});
 
-/** Sends a call. If the member wants a login, the call waits for it and is sent again. */
-async function ask(path, init, isChange) {
+/** Sends a call. If the member requires a login, the call waits for one and is then retried. */
+async function request(path, init, isChange) {
   for (;;) {
     await entry;
     const { token } = login ?? {};
@@ -184,44 +192,44 @@ async function ask(path, init, isChange) {
       return await send(path, init, isChange);
     } catch (error) {
       if (error.code !== "UNAUTHENTICATED") throw error;
-      await lose(token);
+      await onUnauthenticated(token);
       if (!token && !access.isOut && !login) throw error;
     }
   }
 }
 
 async function send(path, init, isChange) {
-  let answer, text;
+  let response, text;
   try {
-    answer = await fetch(new URL(`v1/${path}`, ROOT), {
+    response = await fetch(new URL(`v1/${path}`, ROOT), {
       ...init,
       redirect: "manual",
       headers: { ...authorization(), ...init.headers },
       signal: AbortSignal.timeout(TIMEOUT),
     });
-    text = await answer.text();
+    text = await response.text();
   } catch (error) {
     const detail =
-      error.name === "TimeoutError" ? "The member did not answer within 10 s." : "The member cannot be reached.";
-    throw new Refusal({ code: "NO_ANSWER", title: "No response", detail, outcome: isChange ? "unknown" : "none" });
+      error.name === "TimeoutError" ? "The member did not respond within 10 s." : "The member cannot be reached.";
+    throw new ApiError({ code: "NO_RESPONSE", title: "No response", detail, outcome: isChange ? "unknown" : "none" });
   }
   let message;
   try {
     message = JSON.parse(text);
   } catch {
-    setLoggedOut(isLogin(answer));
+    setLoggedOut(isLogin(response));
     const detail = cluster.isLoggedOut
-      ? "The proxy in front of this page asks for a login."
-      : `Something between this page and the member answered with status ${answer.status}.`;
-    throw new Refusal({
-      code: "NO_ANSWER",
+      ? "The proxy for this page requires a login."
+      : `Something between this page and the member responded with status ${response.status}.`;
+    throw new ApiError({
+      code: "NO_RESPONSE",
       title: "No response from the member",
       detail,
       outcome: isChange ? "unknown" : "none",
     });
   }
   setLoggedOut(false);
-  if (!answer.ok) throw new Refusal(isChange ? message : { ...message, outcome: "none" });
+  if (!response.ok) throw new ApiError(isChange ? message : { ...message, outcome: "none" });
   // Stale responses include their age.
   cluster.readAt = now() - Number(message.header?.stale_ms ?? 0);
   return message;
@@ -233,37 +241,42 @@ const json = (message, headers) => ({
   body: JSON.stringify(message),
 });
 
-const post = (path, message, headers, isChange) => ask(path, json({ ...within(path), ...message }, headers), isChange);
+const post = (path, message, headers, isChange) =>
+  request(path, json({ ...within(path), ...message }, headers), isChange);
 
 /** Without a majority, only stale reads work. */
 const staleness = () => (cluster.status && !cluster.status.has_majority ? { stale: true } : {});
 
-/** Reads one thing: `get("locks", { name })`. */
-export const get = (things, message) => post(`${things}:get`, { ...message, ...staleness() }, {}, false);
+/** Reads one object: `get("locks", { name })`. */
+export const get = (resource, message) => post(`${resource}:get`, { ...message, ...staleness() }, {}, false);
 
 /** Reads a page of a list: `list("locks", { prefix, after })`. */
-export function list(things, fields = {}) {
+export function list(resource, fields = {}) {
   const query = new URLSearchParams();
-  for (const [name, value] of Object.entries({ ...within(things), ...fields, ...staleness() }))
+  for (const [name, value] of Object.entries({ ...within(resource), ...fields, ...staleness() }))
     if (value !== "" && value !== undefined) query.set(name, value);
-  return ask(`${things}?${query}`, {}, false);
+  return request(`${resource}?${query}`, {}, false);
 }
 
-/** Limits for `all`. For each page, the member checks thousands of things. */
+/** Limits for `all`. The member scans thousands of objects for each page. */
 const PAGES_MAX = 100;
 const ROWS_MAX = 10_000;
 
 /**
- * Reads all pages of a list, up to the limits: then `more` is not empty. With a filter, a page may
+ * Reads all pages of a list. If it stops at a limit, `more` is not empty. With a filter, a page may
  * be empty even if others follow.
  */
-export async function all(things, { after = "", ...fields }, name = things) {
+export async function all(resource, { after = "", ...fields }, name = resource) {
   const found = { rows: [], more: after };
   for (let pages = 0; pages < PAGES_MAX && found.rows.length < ROWS_MAX; pages += 1) {
-    const reply = await list(things, { ...fields, limit: 1_000, [things === "kv" ? "resume" : "after"]: found.more });
+    const reply = await list(resource, {
+      ...fields,
+      limit: 1_000,
+      [resource === "kv" ? "resume" : "after"]: found.more,
+    });
     found.rows = found.rows.concat(reply[name]);
     // The list of sessions ends with the id 0.
-    found.more = things === "sessions" && reply.next === "0" ? "" : reply.next;
+    found.more = resource === "sessions" && reply.next === "0" ? "" : reply.next;
     if (!found.more) break;
   }
   return found;
@@ -276,18 +289,18 @@ export const changes = message => post("watch:poll", message, {}, false);
  * Reads several lists at once: `{ locks: list("locks") }`. A list that fails is replaced by its
  * error, so that the others can be shown. If all fail, this throws.
  */
-export async function together(reads) {
+export async function readLists(reads) {
   const replies = await Promise.all(Object.values(reads).map(read => read.catch(error => error)));
   if (replies.every(reply => reply instanceof Error)) throw replies[0];
   return Object.fromEntries(Object.keys(reads).map((name, at) => [name, replies[at]]));
 }
 
 /** The request ids of changes with an unknown outcome, by call and message. */
-const unsettled = new Map();
+const pendingIds = new Map();
 
 /**
- * Sends a change. As long as its outcome is unknown, the same change gets the same request id, so
- * it happens only once. This holds across dialogs, because people close one and open it again.
+ * Sends a change. As long as its outcome is unknown, the same change reuses its request id, so it
+ * is applied only once. This holds across dialogs, because users close a dialog and open it again.
  */
 export async function change(call, message) {
   const send = ([id]) => post(call, message, { "idempotency-key": id }, true).then(reply => [reply]);
@@ -297,21 +310,21 @@ export async function change(call, message) {
 /** Gives `send` a request id for each message, and keeps the ids whose outcome stays unknown. */
 async function withIds(call, messages, send) {
   const texts = messages.map(message => JSON.stringify([call, message]));
-  const wasUnknown = texts.map(text => unsettled.has(text));
-  texts.forEach(text => unsettled.set(text, unsettled.get(text) ?? requestId()));
-  const answers = await send(texts.map(text => unsettled.get(text))).catch(error => error);
+  const wasUnknown = texts.map(text => pendingIds.has(text));
+  texts.forEach(text => pendingIds.set(text, pendingIds.get(text) ?? requestId()));
+  const responses = await send(texts.map(text => pendingIds.get(text))).catch(error => error);
   texts.forEach((text, at) => {
-    const { outcome, retryable } = answers[at] ?? answers;
-    // If a retry is turned away, the first try may still have worked.
-    if (outcome !== "unknown" && !(wasUnknown[at] && retryable)) unsettled.delete(text);
+    const { outcome, retryable } = responses[at] ?? responses;
+    // If a retry is rejected with a retryable error, the first attempt may still have succeeded.
+    if (outcome !== "unknown" && !(wasUnknown[at] && retryable)) pendingIds.delete(text);
   });
-  if (answers instanceof Error) throw answers;
-  return answers;
+  if (responses instanceof Error) throw responses;
+  return responses;
 }
 
 export const isRead = call => call.endsWith(":get");
 
-/** Sends one call for each message in a single request. Returns a reply or a `Refusal` for each. */
+/** Sends one call for each message in a single request. Returns a reply or a `ApiError` for each. */
 export const batch = (call, messages) =>
   withIds(call, messages, async ids => {
     const calls = messages.map((message, at) => ({
@@ -319,8 +332,8 @@ export const batch = (call, messages) =>
       body: { ...within(call), ...message, ...(isRead(call) && staleness()) },
       idempotency_key: isRead(call) ? undefined : ids[at],
     }));
-    const { answers } = await ask("batch", json({ calls }), !isRead(call));
-    return answers.map(({ status, body }) => (status < 300 ? body : new Refusal(body)));
+    const { answers: responses } = await request("batch", json({ calls }), !isRead(call));
+    return responses.map(({ status, body }) => (status < 300 ? body : new ApiError(body)));
   });
 
 /** `crypto.randomUUID` requires https. */
@@ -331,11 +344,11 @@ function requestId() {
 // ---- The state of the cluster ----
 
 /**
- * `status` is the newest state, and `live` says whether the stream works. `readAt` is the time of
- * the newest response to a read. `figures` are the rates of the last minutes, for charts.
- * `isLoggedOut`: a proxy wants a login.
+ * `status` is the latest status, and `live` is whether the stream works. `readAt` is the time of
+ * the latest response to a read. `samples` holds the rates of the last few minutes, for charts.
+ * `isLoggedOut` means that a proxy requires a login.
  */
-export const cluster = { status: null, live: false, why: "connecting", isLoggedOut: false, readAt: 0, figures: [] };
+export const cluster = { status: null, live: false, reason: "connecting", isLoggedOut: false, readAt: 0, samples: [] };
 
 function setLoggedOut(isLoggedOut) {
   if (cluster.isLoggedOut === isLoggedOut) return;
@@ -347,44 +360,44 @@ function setLoggedOut(isLoggedOut) {
 export const isUp = ({ id, connected }) => (id === cluster.status.member_id ? cluster.live : connected);
 
 /** The address for copied commands: the leader, this member, or any other that is up. */
-export function entrance() {
+export function preferredEndpoint() {
   const up = cluster.status?.members.filter(isUp) ?? [];
   const own = up.find(member => member.id === cluster.status.member_id);
   return (up.find(member => member.leader) ?? own ?? up[0])?.client_urls[0] ?? location.origin;
 }
 
-let setKnown;
+let setStatusKnown;
 /**
- * Resolves with the first status, which says whether there is a majority. Some proxies hold streams
- * back, so the page does not wait for long.
+ * Resolves with the first status, which reports whether there is a majority. Some proxies buffer
+ * streams, so it also resolves after a short timeout.
  */
-export const isKnown = new Promise(done => {
-  setKnown = done;
+export const statusKnown = new Promise(done => {
+  setStatusKnown = done;
   setTimeout(done, 2_000);
 });
 
-const FIGURES_MAX = 180;
+const SAMPLES_MAX = 180;
 const SECONDS_MAX = 12;
 
-function onNews(news) {
-  if ("login" in news) onLogin(news);
-  if (!("live" in news)) return;
-  if (news.isUnknown) learn();
-  Object.assign(cluster, { live: news.live, why: news.why ?? "" });
-  // An open stream may continue after the login has ended, so only the response to a call resets
-  // this.
-  if (news.isLoggedOut) cluster.isLoggedOut = true;
-  if (news.status) {
-    note(cluster.status, news.status);
-    cluster.status = news.status;
-    setTime(Number(news.status.unix_ms) + (news.age_ms ?? 0));
+function onUpdate(update) {
+  if ("login" in update) onLogin(update);
+  if (!("live" in update)) return;
+  if (update.isUnknown) loadAccess();
+  Object.assign(cluster, { live: update.live, reason: update.reason ?? "" });
+  // An open stream may outlive the proxy's login, so only the response to a call resets
+  // `isLoggedOut`.
+  if (update.isLoggedOut) cluster.isLoggedOut = true;
+  if (update.status) {
+    addSample(cluster.status, update.status);
+    cluster.status = update.status;
+    setTime(Number(update.status.unix_ms) + (update.age_ms ?? 0));
   }
-  setKnown();
+  setStatusKnown();
   dispatchEvent(new CustomEvent("status"));
 }
 
-/** Adds the rates between two states of the same member to the charts. */
-function note(before, after) {
+/** Adds a chart sample with the rates between two statuses of the same member. */
+function addSample(before, after) {
   const seconds = before ? (after.unix_ms - before.unix_ms) / 1_000 : 0;
   // After a longer silence, the chart has a gap instead of an average.
   if (
@@ -395,18 +408,18 @@ function note(before, after) {
   )
     return;
   const syncs = after.syncs - before.syncs;
-  cluster.figures.push({
+  cluster.samples.push({
     at: Number(after.unix_ms),
     requests: (after.requests - before.requests) / seconds,
     changes: (after.revision - before.revision) / seconds,
     sync_ms: syncs > 0 ? (after.sync_us - before.sync_us) / syncs / 1_000 : null,
   });
-  if (cluster.figures.length > FIGURES_MAX) cluster.figures.shift();
+  if (cluster.samples.length > SAMPLES_MAX) cluster.samples.shift();
 }
 
-const AGAIN = 2_000;
+const RETRY_DELAY = 2_000;
 
-/** A login has begun or ended, in this tab or another. */
+/** Handles a login or logout, in this tab or another. */
 function onLogin({ login: next, isOut }) {
   greet();
   const before = login;
@@ -420,7 +433,7 @@ function onLogin({ login: next, isOut }) {
     window.onbeforeunload = null;
     return location.reload();
   }
-  if (before?.user !== next?.user) learn();
+  if (before?.user !== next?.user) loadAccess();
 }
 
 let greet;
@@ -437,36 +450,40 @@ function share() {
   const worker = new SharedWorker(new URL("live.js", import.meta.url), { type: "module", name: "tenure" });
   const { port } = worker;
   const call = (...values) => port.postMessage(values);
-  port.onmessage = ({ data }) => onNews(data);
+  port.onmessage = ({ data }) => onUpdate(data);
   call("hello", login);
   live = { use: (next, isOut) => call("use", next, isOut), refused: token => call("refused", token) };
   addEventListener("pagehide", () => call("bye"));
   addEventListener("pageshow", event => event.persisted && call("hello", login));
-  // During an upgrade, another member may answer, which does not have the files of this build.
+  // During an upgrade, the request may reach another member, which does not have this build's
+  // files.
   worker.onerror = () => {
-    onNews({ live: false, why: "the members are being upgraded" });
-    setTimeout(share, AGAIN);
+    onUpdate({ live: false, reason: "the members are being upgraded" });
+    setTimeout(share, RETRY_DELAY);
   };
 }
 
 /** How often to read permissions and namespaces again. */
-const LEARN = 10_000;
+const ACCESS_INTERVAL = 10_000;
 
-/** Starts to follow the state. Without shared workers, each page has its own login and stream. */
+/**
+ * Starts streaming the cluster status. Without shared workers, each tab has its own login and
+ * stream.
+ */
 export async function listen() {
   const isShared = mayStore && typeof SharedWorker === "function";
   if (isShared) share();
   else greet();
-  learn();
-  setInterval(() => document.hidden || refresh(), LEARN);
+  loadAccess();
+  setInterval(() => document.hidden || refresh(), ACCESS_INTERVAL);
   // The shared worker needs half a second to start, so read the first status directly.
-  ask("status", {}, false).then(
-    status => cluster.status ?? onNews({ live: true, status }),
+  request("status", {}, false).then(
+    status => cluster.status ?? onUpdate({ live: true, status }),
     () => {},
   );
   if (isShared) return;
   const { follow } = await import("./live.js");
-  live = follow(ROOT, onNews, login);
-  live.rest(document.hidden);
-  document.addEventListener("visibilitychange", () => live.rest(document.hidden));
+  live = follow(ROOT, onUpdate, login);
+  live.setPaused(document.hidden);
+  document.addEventListener("visibilitychange", () => live.setPaused(document.hidden));
 }

@@ -1,8 +1,8 @@
 // Services and the health of their instances.
 
-import { copied, facts, h, link, several, size, state, verb } from "./dom.js";
-import { counted, listed, top } from "./lists.js";
-import { button, command, shell } from "./question.js";
+import { copyButton, facts, h, link, plural, size, state, verb } from "./dom.js";
+import { numberColumn, namedList, top } from "./lists.js";
+import { button, command, shell } from "./dialog.js";
 import { all, get } from "./server.js";
 
 export const title = "Services";
@@ -25,9 +25,9 @@ const states = service => [
   service.guarded && ["wrong", "guarded"],
 ];
 
-export const draw = (found, where) => [
+export const draw = (found, route) => [
   top(title),
-  listed("services", where, {
+  namedList("services", route, {
     id: "services",
     label: "Services",
     ...found,
@@ -36,7 +36,7 @@ export const draw = (found, where) => [
     key: service => service.service,
     columns: [
       ["Service", service => link("service", service.service)],
-      ...["Passing", "Warning", "Critical", "Draining"].map(name => counted(name, name.toLowerCase())),
+      ...["Passing", "Warning", "Critical", "Draining"].map(name => numberColumn(name, name.toLowerCase())),
     ],
     empty: [
       h("p", {}, "No service is registered. Try:"),
@@ -50,11 +50,11 @@ const service = {
   load: ({ name }) => get("services", { service: name, all: true }),
   draw({ instances, guarded, guard_percent: percent }, { name: service }) {
     const passing = instances.filter(one => one.health === "PASSING").length;
-    const act = (text, verb, instance, says, harmful) =>
+    const act = (text, verb, instance, description, harmful) =>
       button(text, {
         title: `${text} ${instance.instance}?`,
-        go: text,
-        says,
+        confirmLabel: text,
+        description,
         harmful,
         call: `services:${verb === "undrain" ? "drain" : verb}`,
         message: () => ({
@@ -68,7 +68,7 @@ const service = {
       h(
         "p",
         { class: "lead" },
-        `${passing} of ${several(instances.length, "instance")} ${verb(passing, "are", "is")} healthy.`,
+        `${passing} of ${plural(instances.length, "instance")} ${verb(passing, "are", "is")} healthy.`,
       ),
       guarded
         ? h(
@@ -85,7 +85,7 @@ const service = {
             { key: one.instance, class: "card" },
             h("h3", {}, one.instance, " ", state(TONES[one.health], one.health.toLowerCase())),
             facts([
-              ["Address", copied(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
+              ["Address", copyButton(`${one.address.includes(":") ? `[${one.address}]` : one.address}:${one.port}`)],
               ["Reason", one.why],
               ["Host", one.host],
               ["Tags", one.tags.join(", ")],
@@ -111,4 +111,4 @@ const service = {
   },
 };
 
-export const things = { service };
+export const detailViews = { service };

@@ -2,18 +2,18 @@
 //
 // Users with the role `root` see everything. Others only see their own permissions.
 
-import { count, facts, h, link, several, size, table } from "./dom.js";
-import { button, calling, command, drawReply, shell } from "./question.js";
-import { KINDS, OF_CLUSTER, VERBS, flags, isRoot, names } from "./rights.js";
-import { Refusal, access, learn, list, together } from "./server.js";
+import { count, facts, h, link, plural, size, table } from "./dom.js";
+import { button, callCommand, command, drawResponse, shell } from "./dialog.js";
+import { KINDS, OF_CLUSTER, VERBS, flags, isRoot, names } from "./permissions.js";
+import { ApiError, access, loadAccess, list, readLists } from "./server.js";
 
 const LIMIT = 1_000;
 
 export async function load() {
-  // This also updates the number of calls that would be refused.
-  await learn();
+  // Reloading the access state also updates the number of calls that would be refused.
+  await loadAccess();
   if (!isRoot()) return null;
-  return together({
+  return readLists({
     users: list("users", { limit: LIMIT }),
     roles: list("roles", { limit: LIMIT }),
     namespaces: list("namespaces", { limit: LIMIT }),
@@ -25,7 +25,7 @@ export function draw(data) {
   return [
     mode(data.users),
     h("h2", {}, "Users"),
-    drawReply(data.users, ({ users, next }) => [
+    drawResponse(data.users, ({ users, next }) => [
       table({
         id: "users",
         label: "Users",
@@ -42,7 +42,7 @@ export function draw(data) {
     ]),
     h("div", { class: "buttons" }, addUser(data)),
     h("h2", {}, "Roles"),
-    drawReply(data.roles, ({ roles, next }) => [
+    drawResponse(data.roles, ({ roles, next }) => [
       table({
         id: "roles",
         label: "Roles",
@@ -50,7 +50,10 @@ export function draw(data) {
         key: role => role.name,
         columns: [
           ["Role", role => link("role", role.name)],
-          ["May", role => (role.name === "root" ? "do everything" : role.permissions.slice(0, SHOWN).map(summary))],
+          [
+            "May",
+            role => (role.name === "root" ? "do everything" : role.permissions.slice(0, PERMISSIONS_MAX).map(summary)),
+          ],
         ],
         empty: "No roles yet. A role has permissions for its users.",
       }),
@@ -58,7 +61,7 @@ export function draw(data) {
     ]),
     h("div", { class: "buttons" }, addRole()),
     h("h2", {}, "Namespaces"),
-    drawReply(data.namespaces, ({ namespaces, next }) => [
+    drawResponse(data.namespaces, ({ namespaces, next }) => [
       table({
         id: "namespaces",
         label: "Namespaces",
@@ -87,37 +90,37 @@ const more = next =>
 /**
  * Reads one user, role or namespace. Among all names with this prefix, the exact name comes first.
  */
-async function one(things, name) {
+async function one(resource, name) {
   const {
-    [things]: [found],
-  } = await list(things, { prefix: name, limit: 1 });
+    [resource]: [found],
+  } = await list(resource, { prefix: name, limit: 1 });
   if (found?.name === name) return found;
-  throw new Refusal({ code: "NOT_FOUND", title: "Not found", detail: `\`${name}\` does not exist any more` });
+  throw new ApiError({ code: "NOT_FOUND", title: "Not found", detail: `\`${name}\` does not exist any more` });
 }
 
-const SHOWN = 5;
+const PERMISSIONS_MAX = 5;
 
 function summary(right) {
   const verbs = VERBS.filter(verb => right[verb]).join(", ") || "do nothing with";
   const where = right.namespace ? [" in ", h("code", {}, right.namespace)] : "";
-  const what = OF_CLUSTER.includes(right.kind) ? "" : [": ", names(right)];
-  return h("div", {}, `${verbs} ${KINDS[right.kind]}`, what, where);
+  const scope = OF_CLUSTER.includes(right.kind) ? "" : [": ", names(right)];
+  return h("div", {}, `${verbs} ${KINDS[right.kind]}`, scope, where);
 }
 
 // ---- The mode ----
 
 function mode(users) {
   const hasRoot = !users?.users || users.users.some(({ name, roles }) => name === "root" && roles.includes("root"));
-  const set = (text, says, on, harmful) =>
+  const set = (text, description, on, harmful) =>
     button(text, {
       title: `${text}?`,
-      go: text,
-      says,
+      confirmLabel: text,
+      description,
       harmful,
       call: on ? "access:enable" : "access:disable",
       message: () => (on ? { observe: on === "observe" } : {}),
       shell: command(on ? "access enable" : "access disable", on === "observe" ? ["--observe"] : []),
-      done: () => void learn(),
+      done: () => void loadAccess(),
     });
   const on = () => set("Turn on access control", "All clients must then log in, including this page.", "on");
   const observe = () =>
@@ -173,7 +176,7 @@ function mode(users) {
 
 const own = () => [
   h("p", { class: "lead" }, "You are ", h("strong", {}, access.user), ", with ", roles(access.roles), "."),
-  rights(access.permissions),
+  permissionTable(access.permissions),
   h(
     "p",
     { class: "quiet" },
@@ -185,7 +188,7 @@ const own = () => [
 
 const roles = names => (names.length ? `the ${names.length > 1 ? "roles" : "role"} ${names.join(", ")}` : "no role");
 
-const rights = (permissions, more = []) =>
+const permissionTable = (permissions, more = []) =>
   table({
     id: "permissions",
     label: "Permissions",
@@ -215,8 +218,8 @@ function addUser({ users, roles }) {
   const known = ["root", ...(roles.roles ?? []).map(role => role.name).filter(name => name !== "root")];
   return button("Add user", {
     title: "Add a user",
-    go: "Add",
-    says: isFirst ? ["Begin with ", h("code", {}, "root"), ", which access control needs."] : null,
+    confirmLabel: "Add",
+    description: isFirst ? ["Begin with ", h("code", {}, "root"), ", which access control needs."] : null,
     fields: {
       name: { label: "Name", value: isFirst ? "root" : "" },
       password: PASSWORD,
@@ -248,7 +251,7 @@ const user = {
       h("p", { class: "lead" }, "This user has ", roles(user.roles), "."),
       user.roles.includes("root")
         ? h("p", {}, "It may do everything.")
-        : rights(
+        : permissionTable(
             has.flatMap(role => role.permissions.map(right => ({ ...right, role: role.name }))),
             [["From role", right => link("role", right.role)]],
           ),
@@ -258,8 +261,8 @@ const user = {
         others.length
           ? button("Add to role", {
               title: `Give ${name} a role`,
-              go: "Add",
-              says: "The permissions apply immediately.",
+              confirmLabel: "Add",
+              description: "The permissions apply immediately.",
               fields: { role: { label: "Role", value: others[0], choices: others.map(role => [role, role]) } },
               call: "users:grant",
               message: ({ role }) => ({ name, role }),
@@ -269,9 +272,9 @@ const user = {
         user.roles.length
           ? button("Remove from role", {
               title: `Take a role from ${name}`,
-              go: "Remove",
+              confirmLabel: "Remove",
               harmful: true,
-              says: "This applies immediately, even to open streams.",
+              description: "This applies immediately, even to open streams.",
               fields: { role: { label: "Role", value: user.roles[0], choices: user.roles.map(role => [role, role]) } },
               call: "users:revoke",
               message: ({ role }) => ({ name, role }),
@@ -281,8 +284,8 @@ const user = {
           ? null
           : button("Change password", {
               title: `Change the password of ${name}`,
-              go: "Change",
-              says: "All clients of this user must log in again.",
+              confirmLabel: "Change",
+              description: "All clients of this user must log in again.",
               fields: { password: PASSWORD },
               call: "users:set-password",
               message: ({ password }) => ({ name, password }),
@@ -290,17 +293,17 @@ const user = {
             }),
         button("Delete", {
           title: `Delete the user ${name}?`,
-          go: "Delete",
+          confirmLabel: "Delete",
           harmful: true,
-          isGone: true,
-          says: "Its logins end immediately.",
+          closesDetails: true,
+          description: "Its logins end immediately.",
           call: "users:delete",
           message: () => ({ name }),
           shell: command("user delete", [], [name]),
         }),
       ),
       facts([["Login", user.no_password ? "certificate with this name" : "password"]]),
-      shell(calling("users:get", { name })),
+      shell(callCommand("users:get", { name })),
     ];
   },
 };
@@ -310,8 +313,8 @@ const user = {
 const addRole = () =>
   button("Add role", {
     title: "Add a role",
-    go: "Add",
-    says: "Then open the role to add permissions.",
+    confirmLabel: "Add",
+    description: "Then open the role to add permissions.",
     fields: { name: { label: "Name" } },
     call: "roles:add",
     message: ({ name }) => ({ name }),
@@ -331,7 +334,7 @@ const role = {
   title: "Role",
   async load({ name }) {
     const [role, { users }] = await Promise.all([
-      // The role `root` has no entry.
+      // The built-in role `root` is not in the list of roles.
       name === "root" ? { name, permissions: [] } : one("roles", name),
       list("users", { limit: LIMIT }),
     ]);
@@ -341,9 +344,9 @@ const role = {
     const revoke = right =>
       button("Remove", {
         title: `Remove this permission from ${name}?`,
-        go: "Remove",
+        confirmLabel: "Remove",
         harmful: true,
-        says: "This applies immediately, even to open streams.",
+        description: "This applies immediately, even to open streams.",
         call: "roles:revoke",
         message: () => ({ name, permission: right }),
       });
@@ -351,27 +354,27 @@ const role = {
       h(
         "p",
         { class: "lead" },
-        `${several(users.length, "user has", "users have")} this role`,
+        `${plural(users.length, "user has", "users have")} this role`,
         users.length ? [": ", users.slice(0, 20).map((user, at) => [at ? ", " : "", link("user", user.name)])] : "",
         ".",
       ),
       name === "root"
         ? h("p", {}, "Its users may do everything.")
         : [
-            rights(permissions, [["Action", revoke]]),
+            permissionTable(permissions, [["Action", revoke]]),
             h(
               "div",
               { class: "buttons" },
               button("Add permission", {
                 title: `Add a permission to ${name}`,
-                go: "Add",
+                confirmLabel: "Add",
                 fields: {
                   verbs: {
                     label: "Permission",
                     value: "read",
                     choices: [
                       ["read", "read"],
-                      ["read,write", "read and write: use and change things"],
+                      ["read,write", "read and write: use and change objects"],
                       ["read,write,manage", "everything: also override other users and change rules"],
                     ],
                   },
@@ -392,16 +395,16 @@ const role = {
               }),
               button("Delete", {
                 title: `Delete the role ${name}?`,
-                go: "Delete",
+                confirmLabel: "Delete",
                 harmful: true,
-                isGone: true,
-                says: "All users lose this role.",
+                closesDetails: true,
+                description: "All users lose this role.",
                 call: "roles:delete",
                 message: () => ({ name }),
               }),
             ),
           ],
-      name === "root" ? null : shell(calling("roles:get", { name })),
+      name === "root" ? null : shell(callCommand("roles:get", { name })),
     ];
   },
 };
@@ -440,13 +443,13 @@ const limitFlags = values => LIMITS.flatMap(([field, flag]) => (Number(values[fi
 const addNamespace = () =>
   button("Create namespace", {
     title: "Create a namespace",
-    go: "Create",
-    says: "Each namespace has its own names. Nothing is shared between them.",
+    confirmLabel: "Create",
+    description: "Each namespace has its own names. Nothing is shared between them.",
     fields: { name: { label: "Name", hint: "Letters, digits, -, _ and ." }, ...limitFields({}) },
     call: "namespaces:create",
     message: ({ name, ...values }) => ({ name, quota: limits(values) }),
     shell: ({ name, ...values }) => command("namespace create", limitFlags(values), [name || "NAME"]),
-    done: () => void learn(),
+    done: () => void loadAccess(),
   });
 
 const namespace = {
@@ -460,32 +463,32 @@ const namespace = {
       name === "default"
         ? h("p", {}, "This namespace always exists. Only the limits of the members apply to it.")
         : [
-            facts(USED.map(([what, shown]) => [what, shown(found)])),
+            facts(USED.map(([label, render]) => [label, render(found)])),
             h(
               "div",
               { class: "buttons" },
               button("Change limits", {
                 title: `Change the limits of ${name}`,
-                go: "Change",
+                confirmLabel: "Change",
                 fields: limitFields(quota),
                 call: "namespaces:configure",
                 message: values => ({ name, quota: limits(values) }),
               }),
               button("Delete", {
                 title: `Delete the namespace ${name}?`,
-                go: "Delete",
+                confirmLabel: "Delete",
                 harmful: true,
-                isGone: true,
-                says: "Only an empty namespace can be deleted.",
+                closesDetails: true,
+                description: "Only an empty namespace can be deleted.",
                 call: "namespaces:delete",
                 message: () => ({ name }),
-                done: () => void learn(),
+                done: () => void loadAccess(),
               }),
             ),
           ],
-      shell(calling("namespaces:get", { name })),
+      shell(callCommand("namespaces:get", { name })),
     ];
   },
 };
 
-export const things = { user, role, namespace };
+export const detailViews = { user, role, namespace };

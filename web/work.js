@@ -2,15 +2,15 @@
 
 import {
   ago,
-  copied,
+  copyButton,
   count,
   facts,
-  folded,
+  collapsible,
   h,
   left,
   link,
   moment,
-  several,
+  plural,
   since,
   size,
   span,
@@ -19,14 +19,14 @@ import {
   valueSize,
   verb,
 } from "./dom.js";
-import { counted, filter, listed, sorted, tabs, top } from "./lists.js";
-import { REASON, bulk, button, calling, command, drawReply, exporter, shell } from "./question.js";
-import { Refusal, all, batch, get, together } from "./server.js";
+import { numberColumn, filter, namedList, sortableTable, tabs, top } from "./lists.js";
+import { REASON, bulkButton, button, callCommand, command, drawResponse, exportButton, shell } from "./dialog.js";
+import { ApiError, all, batch, get, readLists } from "./server.js";
 
 export const title = "Work";
 
 export const load = ({ prefix, after, key }) =>
-  together({
+  readLists({
     queues: all("queues", { prefix, after }),
     schedules: all("schedules", { prefix }),
     records: listRecords(key),
@@ -35,11 +35,11 @@ export const load = ({ prefix, after, key }) =>
 const later = queue => Number(queue.scheduled) + Number(queue.backoff) + Number(queue.held);
 const oldest = queue => (Number(queue.ready) ? Number(queue.oldest_ready_ms) : NaN);
 
-export function draw({ queues, schedules, records }, where) {
+export function draw({ queues, schedules, records }, route) {
   return [
-    top(title, filter(where, "Names that begin with")),
-    drawReply(queues, found =>
-      listed("queues", where, {
+    top(title, filter(route, "Names that begin with")),
+    drawResponse(queues, found =>
+      namedList("queues", route, {
         id: "queues",
         label: "Queues",
         ...found,
@@ -49,23 +49,23 @@ export function draw({ queues, schedules, records }, where) {
         key: queue => queue.name,
         columns: [
           ["Queue", queue => link("queue", queue.name)],
-          counted("Ready", "ready"),
+          numberColumn("Ready", "ready"),
           [
             "Oldest",
             queue => (Number(queue.ready) ? since(queue.oldest_ready_ms) : ""),
             null,
             queue => oldest(queue) || 0,
           ],
-          counted("Running", "leased"),
+          numberColumn("Running", "leased"),
           ["Later", queue => later(queue) || h("small", {}, "0"), "less", later],
-          counted("Dead", "dead"),
+          numberColumn("Dead", "dead"),
         ],
         empty: [h("p", {}, "No queue yet. Try:"), shell(command("queue put", [], ["mails", "hello"]))],
       }),
     ),
     h("h2", {}, "Schedules"),
-    drawReply(schedules, found =>
-      listed("schedules", where, {
+    drawResponse(schedules, found =>
+      namedList("schedules", route, {
         id: "schedules",
         label: "Schedules",
         ...found,
@@ -92,20 +92,20 @@ export function draw({ queues, schedules, records }, where) {
         ],
       }),
     ),
-    h("header", { class: "top" }, h("h2", {}, "Done once"), filter(where, "Keys that begin with", "key")),
-    drawReply(records, found =>
-      listed("idempotency", where, {
+    h("header", { class: "top" }, h("h2", {}, "Done once"), filter(route, "Keys that begin with", "key")),
+    drawResponse(records, found =>
+      namedList("idempotency", route, {
         id: "once",
         label: "Done once",
         ...found,
-        prefix: where.key ?? "",
+        prefix: route.key ?? "",
         page: null,
         states: record => [recordState(record)],
         age: "since_ms",
         actions: recordActions,
-        key: named,
+        key: recordName,
         columns: [
-          ["Key", record => link("once", named(record), record.key), null, record => record.key],
+          ["Key", record => link("once", recordName(record), record.key), null, record => record.key],
           ["Scope", record => record.scope, "less"],
           ["Note", record => record.note],
           ["When", record => ago(record.since_ms), null, "since_ms"],
@@ -149,11 +149,14 @@ const WORDS = {
 };
 const recordState = record => [TONES[record.state], WORDS[record.state] ?? record.state];
 
-/** A record is identified by its scope and key, which are one name in addresses. */
-export const named = record => JSON.stringify([record.scope, record.key]);
+/** Encodes a record's scope and key, which together identify it, as a single name for URLs. */
+export const recordName = record => JSON.stringify([record.scope, record.key]);
 
-/** The scope and the key in such a name. Addresses are sometimes cut short when they are sent. */
-function parted(name) {
+/**
+ * Decodes a record's name into scope and key. Tolerates invalid names, because shared URLs are
+ * sometimes truncated.
+ */
+function parseRecordName(name) {
   try {
     const [scope, key] = JSON.parse(name);
     return { scope, key };
@@ -179,19 +182,20 @@ export async function listRecords(prefix, known) {
 }
 
 function recordActions(records, selection) {
-  const these = several(records.length, "record");
+  const countLabel = plural(records.length, "record");
   const id = ({ scope, key }) => ({ scope, key });
   return [
-    exporter(these, records, "idempotency:get", id, "its result", selection),
-    bulk(`Forget ${these}`, records, {
+    exportButton(countLabel, records, "idempotency:get", id, "its result", selection),
+    bulkButton(`Forget ${countLabel}`, records, {
       ...selection,
-      title: `Forget ${these}?`,
-      go: "Forget",
+      title: `Forget ${countLabel}?`,
+      confirmLabel: "Forget",
       harmful: true,
-      says: "The records are deleted, so their work can be done again. Records that changed meanwhile stay.",
+      description: "The records are deleted, so their work can be done again. Records that changed meanwhile stay.",
       fields: { reason: REASON },
-      // The member only compares the attempt, which may have finished meanwhile.
-      async still(part) {
+      // Check the state here, because the member only compares the attempt, which may have finished
+      // meanwhile.
+      async precondition(part) {
         const replies = part.length ? await batch("idempotency:get", part.map(id)) : [];
         const error = replies.find(reply => reply.code && reply.code !== "NOT_FOUND");
         if (error) throw error;
@@ -205,28 +209,25 @@ function recordActions(records, selection) {
   ];
 }
 
-/** In these states the attempt died, and may have done its work. */
+/** States in which the attempt died, and may or may not have done its work. */
 const DIED = ["needs-reconcile", "abandoned", "skipped"];
 
-/**
- * The buttons for a record: whether its work was done, if that is unknown, and whether to forget
- * it.
- */
+/** The buttons for a record: to decide an unknown outcome, and to delete the record. */
 export function decisions(record) {
   const { scope, key, attempt } = record;
   const flags = [...(scope ? ["--scope", scope] : []), "--token", attempt];
   /** Another user may have decided since the dialog was opened. */
-  const still = async () => {
+  const precondition = async () => {
     const { record: now } = await get("idempotency", { scope, key });
     if (now.state === record.state) return;
     const detail = `\`${key}\` is ${now.state} now`;
-    throw new Refusal({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
+    throw new ApiError({ code: "CONFLICT", title: "Too late", detail, outcome: "not_applied" });
   };
   const reconcile = (text, decision, more) =>
     button(text, {
       title: `${key}: ${text.toLowerCase()}?`,
-      go: text,
-      still,
+      confirmLabel: text,
+      precondition,
       call: "idempotency:reconcile",
       message: ({ body }) => ({ scope, key, attempt, [decision]: decision === "complete" ? { body } : true }),
       shell: ({ body }) => command("once reconcile", [...flags, ...(body ? ["--body", body] : [])], [key, decision]),
@@ -238,22 +239,22 @@ export function decisions(record) {
     DIED.includes(record.state)
       ? [
           reconcile("It was done", "complete", {
-            says: "Later callers get this result, and the work is not repeated.",
+            description: "Later callers get this result, and the work is not repeated.",
             fields: { body: { label: "Result", required: false } },
           }),
           reconcile("It was not done", "release", {
-            says: "The next caller does the work. If it was done after all, it happens twice.",
+            description: "The next caller does the work. If it was done after all, it happens twice.",
           }),
         ]
       : null,
     button("Forget it", {
       title: `Forget ${key}?`,
-      go: "Forget it",
+      confirmLabel: "Forget it",
       harmful: true,
-      isGone: true,
-      says: "The record is deleted, so the work can be done again.",
+      closesDetails: true,
+      description: "The record is deleted, so the work can be done again.",
       fields: { reason: REASON },
-      still,
+      precondition,
       call: "idempotency:delete",
       message: ({ reason }) => ({ scope, key, attempt, reason }),
       shell: ({ reason }) => command("once delete", [...flags, "--reason", reason || "…"], [key]),
@@ -262,10 +263,10 @@ export function decisions(record) {
 }
 
 /** A value that may be secret, so it is only shown after a click. */
-export function secret(text, bytes, what = "value") {
+export function secret(text, bytes, label = "value") {
   const length = valueSize(text, bytes);
   if (!length) return "empty";
-  return folded(`${what} ${text || bytes}`, `Show ${what}: ${size(length)}`, () =>
+  return collapsible(`${label} ${text || bytes}`, `Show ${label}: ${size(length)}`, () =>
     h("pre", {}, text || `base64: ${bytes}`),
   );
 }
@@ -275,8 +276,8 @@ const result = ({ body, body_bytes: bytes, not_retained: lost }) =>
 
 const once = {
   title: "Done once",
-  shown: name => parted(name).key,
-  load: ({ name }) => get("idempotency", parted(name)),
+  displayName: name => parseRecordName(name).key,
+  load: ({ name }) => get("idempotency", parseRecordName(name)),
   draw({ record }) {
     return [
       h("p", { class: "lead" }, state(...recordState(record))),
@@ -288,7 +289,7 @@ const once = {
         ["Scope", record.scope],
         ["Note", record.note],
         ["Decided by", record.decided_by === "" ? "someone without a login" : record.decided_by],
-        ["Token", copied(record.attempt)],
+        ["Token", copyButton(record.attempt)],
         ["Attempt", record.attempt_no],
         ["First attempt", ago(record.first_seen_ms)],
         [record.result ? "Finished" : "Last attempt", ago(record.since_ms)],
@@ -299,7 +300,10 @@ const once = {
         ["Checkpoints", record.checkpoint_count || ""],
         ["Status", record.result?.status || ""],
         ["Result", record.result && result(record.result)],
-        ["Key for other systems", record.effect_key && copied(record.effect_key, `${record.effect_key.slice(0, 12)}…`)],
+        [
+          "Key for other systems",
+          record.effect_key && copyButton(record.effect_key, `${record.effect_key.slice(0, 12)}…`),
+        ],
       ]),
       shell(command("once get", record.scope ? ["--scope", record.scope] : [], [record.key])),
     ];
@@ -326,22 +330,22 @@ const ENDED = ["done", "dead", "cancelled"];
 
 const queue = {
   title: "Queue",
-  async load(where) {
-    const { name, jobs: after } = where;
+  async load(route) {
+    const { name, jobs: after } = route;
     const { queue } = await get("queues", { name });
-    // The first choice stays, so that the buttons do not suddenly act on jobs in another state.
-    where.tab ??= Number(queue.dead) ? "dead" : Number(queue.leased) ? "leased" : "ready";
-    const state = where.tab;
+    // Remember the initial tab, so that the buttons do not suddenly act on jobs in another state.
+    route.tab ??= Number(queue.dead) ? "dead" : Number(queue.leased) ? "leased" : "ready";
+    const state = route.tab;
     const { rows, more } = await all("jobs", { queue: name, state, after, brief: true });
     return { queue, state, rows, more };
   },
-  draw({ queue, state: shown, rows, more }, where) {
+  draw({ queue, state: selected, rows, more }, route) {
     const { name } = queue;
     const pause = paused =>
       button(paused ? "Pause" : "Resume", {
         title: `${paused ? "Pause" : "Resume"} ${name}?`,
-        go: paused ? "Pause" : "Resume",
-        says: paused ? "Workers get no new jobs. Running jobs continue." : "Workers get jobs again.",
+        confirmLabel: paused ? "Pause" : "Resume",
+        description: paused ? "Workers get no new jobs. Running jobs continue." : "Workers get jobs again.",
         call: "queues:configure",
         message: () => ({ queue: name, settings: { paused } }),
         shell: command("queue configure", [paused ? "--pause" : "--resume"], [name]),
@@ -350,63 +354,63 @@ const queue = {
       h(
         "p",
         { class: "lead" },
-        `${several(queue.ready, "job")} ready, ${count(queue.leased)} running, ${count(queue.dead)} dead. `,
-        `${several(queue.receivers, "worker")} waiting. `,
+        `${plural(queue.ready, "job")} ready, ${count(queue.leased)} running, ${count(queue.dead)} dead. `,
+        `${plural(queue.receivers, "worker")} waiting. `,
         stopped(queue) && state(...stopped(queue)),
       ),
       h("div", { class: "buttons" }, pause(!queue.settings.paused && !Number(queue.tripped_ms))),
       tabs(
-        where,
+        route,
         STATES.map(name => [name, `${JOB_WORDS[name] ?? name} ${count(queue[name])}`]),
-        shown,
+        selected,
       ),
-      shown === "dead" ? filter(where, "Only reasons that contain", "reason", "jobs") : null,
-      sorted(where, {
+      selected === "dead" ? filter(route, "Only reasons that contain", "reason", "jobs") : null,
+      sortableTable(route, {
         id: "jobs",
         label: "Jobs",
         rows,
         // The member only lists the first ready jobs, and cannot continue after them.
-        more: more || (rows.length === READY_MAX && shown === "ready" && queue.ready > READY_MAX),
-        page: shown !== "ready" && "jobs",
-        matches: job => !where.reason || errors(job).some(text => text.includes(where.reason)),
-        filtered: where.reason && `reasons that contain “${where.reason}”`,
+        more: more || (rows.length === READY_MAX && selected === "ready" && queue.ready > READY_MAX),
+        page: selected !== "ready" && "jobs",
+        matches: job => !route.reason || errors(job).some(text => text.includes(route.reason)),
+        filtered: route.reason && `reasons that contain “${route.reason}”`,
         age: "age_ms",
-        actions: (jobs, selection) => jobActions(jobs, selection, queue, shown),
+        actions: (jobs, selection) => jobActions(jobs, selection, queue, selected),
         key: job => job.id,
         columns: [
           ["Job", job => link("job", job.id)],
           ["Age", job => since(job.age_ms), null, "age_ms"],
-          counted("Attempt", "attempt"),
+          numberColumn("Attempt", "attempt"),
           ["Payload", job => size(job.payload_size), null, "payload_size"],
           ["Worker or reason", job => job.worker || (errors(job)[0] ?? "")],
         ],
-        empty: `No job is ${JOB_WORDS[shown] ?? shown}.`,
+        empty: `No job is ${JOB_WORDS[selected] ?? selected}.`,
       }),
-      shell(calling("queues:get", { name })),
+      shell(callCommand("queues:get", { name })),
     ];
   },
 };
 
-function jobActions(jobs, selection, queue, shown) {
+function jobActions(jobs, selection, queue, selected) {
   const { name } = queue;
-  const isAll = jobs.length > 1 && jobs.length === Number(queue[shown]);
-  const these = `${isAll ? "all " : ""}${several(jobs.length, "job")}`;
-  const act = (go, question) =>
-    bulk(
-      `${go} ${these}`,
+  const isAll = jobs.length > 1 && jobs.length === Number(queue[selected]);
+  const countLabel = `${isAll ? "all " : ""}${plural(jobs.length, "job")}`;
+  const act = (confirmLabel, options) =>
+    bulkButton(
+      `${confirmLabel} ${countLabel}`,
       jobs.map(job => job.id),
       {
-        title: `${go} ${several(jobs.length, `${shown === "leased" ? "running" : shown} job`)} of ${name}?`,
-        go,
+        title: `${confirmLabel} ${plural(jobs.length, `${selected === "leased" ? "running" : selected} job`)} of ${name}?`,
+        confirmLabel,
         ...selection,
-        ...question,
+        ...options,
       },
     );
   return [
-    exporter(these, jobs, "jobs:get", ({ id }) => ({ id }), "its payload", selection),
-    shown === "dead" &&
+    exportButton(countLabel, jobs, "jobs:get", ({ id }) => ({ id }), "its payload", selection),
+    selected === "dead" &&
       act("Retry", {
-        says: "Each job starts again with its first attempt.",
+        description: "Each job starts again with its first attempt.",
         call: "queues:redrive",
         byIds: true,
         message: (_, ids) => ({ queue: name, ids }),
@@ -414,20 +418,20 @@ function jobActions(jobs, selection, queue, shown) {
         past: "retried",
         skipped: "no longer dead, or a newer job has the same key",
       }),
-    !ENDED.includes(shown) &&
+    !ENDED.includes(selected) &&
       act("Cancel", {
-        go: "Cancel jobs",
+        confirmLabel: "Cancel jobs",
         harmful: true,
-        says: "No worker will get them. If a job is running, its worker is asked to stop.",
+        description: "No worker will get them. If a job is running, its worker is asked to stop.",
         fields: { reason: REASON },
         call: "queues:cancel",
         message: ({ reason }, id) => ({ id, reason }),
         past: "cancelled or asked to stop",
       }),
-    !["leased", "done", "cancelled"].includes(shown) &&
+    !["leased", "done", "cancelled"].includes(selected) &&
       act("Delete", {
         harmful: true,
-        says: "This cannot be undone. Jobs that arrived meanwhile are not deleted.",
+        description: "This cannot be undone. Jobs that arrived meanwhile are not deleted.",
         fields: { confirm: { label: "The name of the queue", hint: name } },
         call: "queues:purge",
         byIds: true,
@@ -435,7 +439,7 @@ function jobActions(jobs, selection, queue, shown) {
         message: ({ confirm }, ids) => ({
           queue: name,
           confirm: confirm === name.replace(/[\r\n]/g, "") ? name : confirm,
-          states: [shown],
+          states: [selected],
           ids,
         }),
         past: "deleted",
@@ -450,7 +454,7 @@ const errors = job => [job.attempts.at(-1)?.error, job.reason].filter(Boolean);
 function retried({ count: retried, skipped, key_holder: holder }) {
   if (!Number(skipped)) return null;
   return [
-    `${several(retried, "job")} will be retried. ${several(skipped, "job")} stayed dead: `,
+    `${plural(retried, "job")} will be retried. ${plural(skipped, "job")} stayed dead: `,
     holder ? ["a newer job has the same key: ", link("job", holder)] : "a newer job has the same key",
     ".",
   ];
@@ -480,7 +484,7 @@ const job = {
         [job.state === "leased" ? "Lease" : "In this state", Number(job.remaining_ms) ? left(job.remaining_ms) : ""],
         ["Age", since(job.age_ms)],
         ["Attempt", job.attempt],
-        ["Token", Number(job.token) ? copied(job.token) : ""],
+        ["Token", Number(job.token) ? copyButton(job.token) : ""],
         ["Group", job.group],
         ["Tenant", job.tenant],
         ["Key", job.dedup_key],
@@ -493,7 +497,7 @@ const job = {
         job.state === "dead"
           ? button("Retry", {
               title: `Retry job ${job.id}?`,
-              go: "Retry",
+              confirmLabel: "Retry",
               call: "queues:redrive",
               message: () => ({ queue: job.queue, ids: [job.id] }),
               shell: command("queue redrive", [], [job.queue, job.id]),
@@ -503,9 +507,9 @@ const job = {
         isOpen
           ? button("Cancel", {
               title: `Cancel job ${job.id}?`,
-              go: "Cancel job",
+              confirmLabel: "Cancel job",
               harmful: true,
-              says:
+              description:
                 job.state === "leased"
                   ? "Its worker is asked to stop. By force, the job ends now, and the result of the worker is refused."
                   : "No worker will get it.",
@@ -533,7 +537,7 @@ const job = {
         ],
         empty: "No attempt has ended yet.",
       }),
-      shell(calling("jobs:get", { id: job.id })),
+      shell(callCommand("jobs:get", { id: job.id })),
     ];
   },
 };
@@ -541,9 +545,10 @@ const job = {
 // ---- Schedules ----
 
 /**
- * An old browser may not know a new time zone. Then times are in the zone of the user, and name it.
+ * Whether the browser supports a time zone. If it does not, times are displayed in the user's zone,
+ * with its name.
  */
-function isKnown(zone) {
+function isSupportedZone(zone) {
   try {
     return Boolean(new Intl.DateTimeFormat(undefined, { timeZone: zone || "UTC" }));
   } catch {
@@ -558,7 +563,7 @@ const schedule = {
     const { name, time_zone: zone } = schedule;
     const there = unixMs =>
       new Date(Number(unixMs)).toLocaleString(undefined, {
-        timeZone: isKnown(zone) ? zone || "UTC" : undefined,
+        timeZone: isSupportedZone(zone) ? zone || "UTC" : undefined,
         weekday: "short",
         dateStyle: undefined,
         year: "numeric",
@@ -568,11 +573,11 @@ const schedule = {
         minute: "2-digit",
         timeZoneName: "short",
       });
-    const simple = (text, verb, says) =>
+    const simple = (text, verb, description) =>
       button(text, {
         title: `${text}: ${name}?`,
-        go: text,
-        says,
+        confirmLabel: text,
+        description,
         call: `schedules:${verb}`,
         message: () => ({ name }),
         done: ({ job }) => (job ? ["Job ", link("job", job.id), " was enqueued."] : null),
@@ -616,9 +621,9 @@ const schedule = {
           : simple("Pause", "pause", "No jobs are enqueued until you resume it."),
         simple("Run now", "run", "Enqueues a job now, in addition to those of the calendar."),
       ),
-      shell(calling("schedules:get", { name })),
+      shell(callCommand("schedules:get", { name })),
     ];
   },
 };
 
-export const things = { queue, job, schedule, once };
+export const detailViews = { queue, job, schedule, once };

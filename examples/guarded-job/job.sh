@@ -4,8 +4,8 @@
 #
 #   tenure lock demo/report ./job.sh monday
 #
-# It works for WORK seconds. With GO=FILE it works until FILE exists, and writes its process id to
-# FILE.pid, so that demo.sh can freeze it at the worst moment.
+# The job works for WORK seconds. With GO=FILE it works until FILE exists, and writes its process id
+# to FILE.pid, so that demo.sh can freeze it at the worst moment.
 set -eu
 worker=${1:?usage: job.sh WORKER}
 : "${TENURE_LOCK:?run this job under: tenure lock NAME -- $0 $worker}"

@@ -63,6 +63,6 @@ backup:
   claim: ""
   # With `tls`: a secret with tls.crt, tls.key and ca.crt, for the client that saves the backup.
   certificate: ""
-  # If the cluster has users: a secret with `user` and `password` of a user with the right
+  # If the cluster has users: a secret with `user` and `password` of a user with the permission
   # `read backups`.
   login: ""

@@ -1,11 +1,12 @@
-// Program check reads what is made for other programs as strictly as those programs do.
+// Program check validates the files that we generate for other programs as strictly as those
+// programs do.
 //
 //	check compose FILE          a compose file, by the library of `docker compose`
 //	check chart FILE [NEXT]     manifests that Helm rendered, by the rules of the API server of
 //	                            Kubernetes; those in NEXT must be a permitted change of the first
 //	check json FILE             manifests as JSON, a line each
 //
-// It prints every complaint and ends with 1, or prints what it has read.
+// The program prints every error and exits with 1, or prints what it has read.
 package main
 
 import (
@@ -111,7 +112,7 @@ func read(file string) (map[string]runtime.Object, error) {
 		if err != nil {
 			return err
 		}
-		// What the server adds.
+		// Set the fields that the API server would add.
 		stored.SetNamespace("default")
 		stored.SetResourceVersion("1")
 		objects[kind.Kind+" "+stored.GetName()] = object
@@ -141,8 +142,8 @@ func eachDocument(file string, do func([]byte) error) error {
 	}
 }
 
-// validate says what the API server would refuse: the object itself, or the change from old, if
-// there is an old one.
+// validate returns the errors that the API server would report for the object, or for the update
+// from old if old is set.
 func validate(object, old runtime.Object) field.ErrorList {
 	switch new := object.(type) {
 	case *apps.StatefulSet:
@@ -171,7 +172,7 @@ func validate(object, old runtime.Object) field.ErrorList {
 		return wrong
 	case *core.Service:
 		if new.Spec.ClusterIP != "" {
-			// What the server adds.
+			// Set the fields that the API server would add.
 			new.Spec.ClusterIPs = []string{new.Spec.ClusterIP}
 		}
 		return corerules.ValidateServiceCreate(new)

@@ -31,9 +31,9 @@ var progressLimit = launch.Limit(10 * time.Second)
 
 // cluster contains the members under test, with their network and disks.
 type cluster struct {
-	directory  string
-	net     *network // nil if all members are on loopback
-	members []*member
+	directory string
+	net       *network // nil if all members are on loopback
+	members   []*member
 }
 
 // member is a server with its disk.
@@ -68,7 +68,7 @@ func newCluster(o *options, net *network, directory string) (c *cluster, err err
 	return c, servers.Start()
 }
 
-func (c *cluster) place() string {
+func (c *cluster) describeNetwork() string {
 	if c.net == nil {
 		return "on loopback"
 	}
@@ -160,7 +160,7 @@ func despiteElections(call func() error) (err error) {
 // leader asks every member, and returns the leader of the newest term.
 func (c *cluster) leader() (leader int, err error) {
 	err = launch.Until(progressLimit, func() error {
-		terms := make([]uint64, len(c.members)) // of the members that consider themselves the leader
+		terms := make([]uint64, len(c.members)) // the terms of the members that consider themselves the leader
 		var group sync.WaitGroup
 		for i := range c.members {
 			group.Go(func() {
@@ -212,7 +212,7 @@ func (c *cluster) serves(ctx context.Context, index int, limit time.Duration) er
 	})
 }
 
-// progress waits until each of these members answers a write and a linearizable read, and returns
+// progress waits until each of these members serves a write and a linearizable read, and returns
 // how long the slowest took.
 func (c *cluster) progress(members []int, limit time.Duration) (time.Duration, error) {
 	began := time.Now()

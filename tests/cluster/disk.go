@@ -18,7 +18,7 @@ type disk struct {
 	loop  string // "loop3"
 }
 
-const diskSize = 1 << 30 // sparse, so it only takes what is written
+const diskSize = 1 << 30 // the image is sparse, so only written blocks use space
 
 func newDisk(image, at string) (*disk, error) {
 	file, err := os.Create(image)
@@ -30,8 +30,7 @@ func newDisk(image, at string) (*disk, error) {
 	if err != nil {
 		return nil, err
 	}
-	// Without blocks that only root can use. The members run as root, and the disk must be full for
-	// them, too.
+	// Reserve no blocks for root: the members run as root, and the disk must be full for them, too.
 	if err := run("", "mkfs.ext4", "-q", "-F", "-m", "0", image); err != nil {
 		return nil, err
 	}

@@ -18,7 +18,7 @@ type history struct {
 	ops    []op        // calls on registers
 	stale  []staleRead // reads from one member
 	added  []addition  // keys that are written once
-	holds  []hold      // times as the owner of a mutex or as a leader
+	holds  []hold      // periods as the owner of a mutex or as a leader
 	counts []count     // writes to the register that only the owner of the mutex may change
 	leases []leaseEvent
 	events []event // events of watchers for the keys that are written once
@@ -39,12 +39,12 @@ func (k kind) String() string { return [...]string{"read", "write", "swap", "rem
 type outcome uint8
 
 const (
-	answered outcome = iota
-	refused          // the server reported that nothing was done
+	acknowledged outcome = iota
+	refused              // the server reported that nothing was done
 	unknown
 )
 
-func (o outcome) String() string { return [...]string{"answered", "refused", "unknown"}[o] }
+func (o outcome) String() string { return [...]string{"acknowledged", "refused", "unknown"}[o] }
 
 // op is one call on one register. No value is written twice, and "" means that there is none.
 type op struct {
@@ -59,7 +59,7 @@ type op struct {
 	Outcome outcome
 	Done    bool   // the compare of swap or take was true
 	Got     string // the value before the call took effect
-	GotRev  int64  // its mod_revision; 0 without a value, or if it is unknown
+	GotRev  int64  // the mod_revision of Got; 0 without a value, or if it is unknown
 	Rev     int64  // the revision in the header of the response
 	Error   string
 }
@@ -70,7 +70,7 @@ func (o op) String() string {
 }
 
 // staleRead is a serializable read. It may be old, but not older than an earlier one from the same
-// life of the member, and may only return values that were written.
+// run of the member's process, and may only return values that were written.
 type staleRead struct {
 	At     int
 	Life   int
@@ -97,7 +97,8 @@ type event struct {
 	Rev     int64
 }
 
-// hold is a time during which a client considered itself the owner, by its own view of its lease.
+// hold is a period during which a client considered itself the owner, based on its own view of its
+// lease.
 type hold struct {
 	Name   string
 	Client int
@@ -117,20 +118,20 @@ type count struct {
 // leaseEvent is something that a client has done with a lease, or learned about it.
 type leaseEvent struct {
 	Lease  int64
-	What   leaseWhat
+	Kind   leaseEventKind
 	Call   int64
 	Return int64
 	TTL    int64 // seconds, with granted and renewed
 	How    string
 }
 
-type leaseWhat uint8
+type leaseEventKind uint8
 
 const (
-	granted   leaseWhat = iota // or renewed: it is alive at least for TTL, counted from Call
-	gone                       // the server reported that it does not exist
-	revoking                   // the client revokes it
-	abandoned                  // it is no longer renewed, so its key must disappear
+	granted   leaseEventKind = iota // granted or renewed: the lease lives for at least TTL, counted from Call
+	gone                            // the server reported that the lease does not exist
+	revoking                        // the client is revoking the lease
+	abandoned                       // the lease is no longer renewed, so its key must disappear
 )
 
 func newHistory() *history { return &history{began: time.Now()} }
@@ -173,13 +174,13 @@ func (h *history) summary() string {
 	for _, e := range h.leases {
 		ids[e.Lease] = true
 	}
-	return fmt.Sprintf("register calls: %d answered, %d refused, %d unknown; stale reads: %d; keys added: %d acknowledged, %d refused, %d unknown; owners: %d; guarded counts: %d; leases: %d; events: %d",
-		outcomes[answered], outcomes[refused], outcomes[unknown], len(h.stale), additions[answered], additions[refused], additions[unknown], len(h.holds), len(h.counts), len(ids), len(h.events))
+	return fmt.Sprintf("register calls: %d acknowledged, %d refused, %d unknown; stale reads: %d; keys added: %d acknowledged, %d refused, %d unknown; owners: %d; guarded counts: %d; leases: %d; events: %d",
+		outcomes[acknowledged], outcomes[refused], outcomes[unknown], len(h.stale), additions[acknowledged], additions[refused], additions[unknown], len(h.holds), len(h.counts), len(ids), len(h.events))
 }
 
-// judgeError returns what an error says about the effect of a change. Only errors that the server
-// returns before it proposes the change count as refused.
-func judgeError(err error) outcome {
+// classifyError derives the outcome of a change from its error. Only errors that the server returns
+// before it proposes the change count as refused.
+func classifyError(err error) outcome {
 	switch rpctypes.ErrorDesc(err) {
 	case "etcdserver: no leader", "etcdserver: too many requests", "etcdserver: mvcc: database space exceeded", "etcdserver: request is too large":
 		return refused

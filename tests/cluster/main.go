@@ -85,11 +85,11 @@ func start(o *options) (int, error) {
 	if directory := os.Getenv(insideVariable); directory != "" {
 		return inside(o, directory)
 	}
-	return enclose(o)
+	return runSandboxed(o)
 }
 
-// inside runs the whole test in the child process. Everything that it leaves behind disappears with
-// the process or with the directory.
+// inside runs the whole test in the sandboxed child process. Everything that the test leaves behind
+// disappears with the process or with the directory.
 func inside(o *options, directory string) (int, error) {
 	if launch.IsEtcd(o.command) {
 		// etcd waits seven seconds for a leader, and twice as long for a read. Its error texts
@@ -110,7 +110,7 @@ func inside(o *options, directory string) (int, error) {
 	}
 	defer c.stop()
 	t.cluster = c
-	fmt.Printf("seed %d, %d members, %s\n", o.seed, o.members, c.place())
+	fmt.Printf("seed %d, %d members, %s\n", o.seed, o.members, c.describeNetwork())
 	if o.check {
 		err = t.selfcheck()
 	} else {
@@ -140,7 +140,7 @@ type test struct {
 	cluster   *cluster
 	history   *history
 	gaps      []time.Duration // times without writes after kill -9 of a leader
-	handovers []time.Duration // ... after SIGTERM
+	transfers []time.Duration // times without writes after SIGTERM of a leader
 	passed    int
 	failed    int
 }
@@ -171,7 +171,7 @@ func (t *test) keepEvidence(directory string) (string, error) {
 	return kept, nil
 }
 
-// soak runs the test: failovers, then faults until the time is over, then the checks.
+// soak runs the test: failovers, then faults for the configured duration, then the checks.
 func (t *test) soak() error {
 	c := t.cluster
 	t.history = newHistory()
@@ -184,7 +184,7 @@ func (t *test) soak() error {
 	for i := range t.o.failovers {
 		n.round(fmt.Sprintf("failover %d of %d", i+1, t.o.failovers), faultNamed("kill -9 of the leader"))
 	}
-	if err := n.rampage(); err != nil {
+	if err := n.injectFaults(); err != nil {
 		return err
 	}
 	caughtUp, err := clients.watchersCatchUp(c)
@@ -192,11 +192,11 @@ func (t *test) soak() error {
 		fmt.Printf("every watcher has caught up after %v\n", round(caughtUp))
 	}
 	clients.stop()
-	ends, err := readEnds(c, t.history)
+	finalState, err := readFinalState(c, t.history)
 	if !t.check("the last reads", err) {
 		return nil
 	}
-	for _, verdict := range judge(t.history, ends, filepath.Join(c.directory, "evidence")) {
+	for _, verdict := range checkHistory(t.history, finalState, filepath.Join(c.directory, "evidence")) {
 		if err := verdict.err(); err != nil && t.o.etcd && n.paused && (verdict.name == byLeases || verdict.name == byHolds) {
 			// After SIGSTOP, etcd still considers itself the leader until its first tick, and
 			// revokes leases that were renewed elsewhere in the meantime.
@@ -206,7 +206,7 @@ func (t *test) soak() error {
 		t.check(verdict.name, verdict.err())
 	}
 	fmt.Println(t.history.summary())
-	fmt.Println(gapSummary("SIGTERM", t.handovers))
+	fmt.Println(gapSummary("SIGTERM", t.transfers))
 	fmt.Println(gapSummary("kill -9", t.gaps))
 	return nil
 }

@@ -25,10 +25,10 @@ type nemesis struct {
 	clients *clients
 	rounds  int
 	paused  bool   // a leader was stopped with SIGSTOP
-	note    string // a result of the fault, for the output
+	note    string // a result of the fault, to be printed
 }
 
-// victims are the current leader and the others, in a random order that depends on the seed.
+// victims are the current leader and its followers, in a random order that depends on the seed.
 type victims struct {
 	leader int
 	others []int
@@ -41,7 +41,7 @@ type fault struct {
 	name   string
 	net    bool // needs namespaces
 	five   bool // needs five members
-	first  bool // runs before the others
+	first  bool // runs before all other faults
 	hold   time.Duration
 	inject func(*nemesis, victims) ([]int, error)
 }
@@ -189,9 +189,9 @@ func faultNamed(name string) fault {
 	return faults[slices.IndexFunc(faults, func(f fault) bool { return f.name == name })]
 }
 
-// rampage causes faults until the time is over: first the faults that are in every run, and then
-// the others in a random order that depends on the seed.
-func (n *nemesis) rampage() error {
+// injectFaults causes faults for the configured duration: first the faults that are in every run,
+// and then the rest in a random order that depends on the seed.
+func (n *nemesis) injectFaults() error {
 	o := n.test.o
 	var possible []fault
 	left := 0
@@ -260,7 +260,7 @@ func (n *nemesis) round(title string, f fault) {
 			line += fmt.Sprintf(": serves after %v", round(under))
 		}
 	}
-	// This is the length of the fault.
+	// Keep the fault in effect for a random time.
 	time.Sleep(max(f.hold, 800*time.Millisecond+time.Duration(t.rng.Int64N(int64(1800*time.Millisecond)))))
 	for _, m := range n.cluster.members {
 		if m.endedByItself() {
@@ -381,8 +381,8 @@ func (n *nemesis) breakDisk(index int, how func(*disk) error) error {
 	return how(m.disk)
 }
 
-// fill fills the disk of one member. Then it writes so much to the others that this member must
-// notice.
+// fill fills the disk of one member, and then writes enough through the other members to make that
+// member run out of space.
 func (n *nemesis) fill(index int, others []int) error {
 	m := n.cluster.members[index]
 	m.mayEnd = true
@@ -466,7 +466,7 @@ func (n *nemesis) stopLeader(v victims) ([]int, error) {
 			ended, deadline, over = nil, nil, time.After(2*time.Second)
 		case <-over:
 			longest = max(longest, time.Since(last))
-			n.test.handovers = append(n.test.handovers, longest)
+			n.test.transfers = append(n.test.transfers, longest)
 			n.note = fmt.Sprintf("; no writes for %v", round(longest))
 			return v.others, nil
 		case <-deadline:
@@ -475,7 +475,7 @@ func (n *nemesis) stopLeader(v victims) ([]int, error) {
 	}
 }
 
-// probe sends a write every five milliseconds, to each of these members in turn. It does not wait
+// probe sends a write every five milliseconds, round robin across these members. It does not wait
 // for the responses.
 func (n *nemesis) probe(members []int) (*prober, error) {
 	ctx, cancel := context.WithCancel(context.Background())
@@ -540,8 +540,8 @@ func (n *nemesis) killInARow(v victims) ([]int, error) {
 		if err != nil {
 			return nil, err
 		}
-		// The next leader may be killed while the last one is still starting. Then the cluster has
-		// to wait for it.
+		// The next leader may be killed while the previous one is still restarting. The cluster
+		// then has to wait for the restart.
 		v = victims{leader: leader, others: without(all(len(n.cluster.members)), leader)}
 	}
 	return append([]int{v.leader}, v.others...), nil
@@ -563,7 +563,7 @@ func (n *nemesis) cutAll(v victims) ([]int, error) {
 		// etcd refuses only after 14 s. After such a long fault, its members need as long again to
 		// reconnect, which this suite does not test.
 		for _, index := range everyone {
-			for name, ask := range n.questions(index, false) {
+			for name, ask := range n.noMajorityChecks(index, false) {
 				if !strings.HasSuffix(name, "is refused") {
 					n.test.check(fmt.Sprintf("no majority: %s at n%d", name, index), ask())
 				}
@@ -591,35 +591,35 @@ func (n *nemesis) expectRefusals(members []int) {
 	}
 }
 
-type answer struct {
+type checkResult struct {
 	name string
 	err  error
 }
 
-// refusals calls members without a majority: at once, when the old leader may not have noticed it,
-// and again after the first refusals have shown that all members have.
-func (n *nemesis) refusals(members []int) []answer {
+// refusals calls members that have no majority, in two waves: immediately, when the old leader may
+// not have noticed the loss, and again after the first refusals show that all members have noticed.
+func (n *nemesis) refusals(members []int) []checkResult {
 	var mu sync.Mutex
-	var answers []answer
+	var results []checkResult
 	for _, wave := range []string{"at once", "again"} {
 		var group sync.WaitGroup
 		for _, index := range members {
-			for what, ask := range n.questions(index, wave != "at once") {
+			for description, ask := range n.noMajorityChecks(index, wave != "at once") {
 				group.Go(func() {
-					name := fmt.Sprintf("no majority, %s: %s at n%d", wave, what, index)
+					name := fmt.Sprintf("no majority, %s: %s at n%d", wave, description, index)
 					err := ask()
 					mu.Lock()
 					defer mu.Unlock()
-					answers = append(answers, answer{name, err})
+					results = append(results, checkResult{name, err})
 				})
 			}
 		}
 		group.Wait()
 	}
-	return answers
+	return results
 }
 
-func (n *nemesis) questions(index int, settled bool) map[string]func() error {
+func (n *nemesis) noMajorityChecks(index int, settled bool) map[string]func() error {
 	limit := n.test.o.refusal
 	unavailable := func(ask func(context.Context, pb.KVClient) error) func() error {
 		return func() error {
@@ -646,7 +646,7 @@ func (n *nemesis) questions(index int, settled bool) map[string]func() error {
 		}
 	}
 	key := fmt.Appendf(nil, "refused/%d", index)
-	questions := map[string]func() error{
+	noMajorityChecks := map[string]func() error{
 		"a write is refused": unavailable(func(ctx context.Context, kv pb.KVClient) error {
 			_, err := kv.Put(ctx, &pb.PutRequest{Key: key, Value: []byte("x")})
 			return err
@@ -655,7 +655,7 @@ func (n *nemesis) questions(index int, settled bool) map[string]func() error {
 			_, err := kv.Range(ctx, &pb.RangeRequest{Key: key})
 			return err
 		}),
-		"a stale read is answered": func() error {
+		"a stale read is served": func() error {
 			return n.cluster.call(index, launch.Limit(2*time.Second), func(ctx context.Context, conn *grpc.ClientConn) error {
 				_, err := pb.NewKVClient(conn).Range(ctx, &pb.RangeRequest{Key: key, Serializable: true})
 				return err
@@ -664,12 +664,12 @@ func (n *nemesis) questions(index int, settled bool) map[string]func() error {
 		"/livez succeeds": page("/livez", true, launch.Limit(2*time.Second)),
 	}
 	if settled {
-		questions["/readyz fails"] = page("/readyz", false, limit)
+		noMajorityChecks["/readyz fails"] = page("/readyz", false, limit)
 	}
-	return questions
+	return noMajorityChecks
 }
 
-// gapSummary describes the times without writes after one kind of end.
+// gapSummary describes the periods without writes after one way of stopping the leader.
 func gapSummary(kind string, gaps []time.Duration) string {
 	if len(gaps) == 0 {
 		return fmt.Sprintf("no leader was stopped with %s", kind)

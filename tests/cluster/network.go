@@ -22,7 +22,7 @@ type network struct {
 	router  string
 	names   []string
 	cut     cuts
-	sockets []net.PacketConn // one in each namespace, and that of the clients last; they test which nodes reach each other
+	sockets []net.PacketConn // one per namespace, the clients' last; used to test which nodes can reach each other
 	arrived []atomic.Uint64  // [to*nodes+from]: the newest probe that has arrived
 	probe   uint64
 }
@@ -47,7 +47,7 @@ func nodeIP(i int) string { return fmt.Sprintf("10.77.%d.2", i+1) }
 
 func newNetwork(members int) (*network, error) {
 	n := &network{members: members, router: fmt.Sprintf("tenure-%d-router", os.Getppid()), cut: noCuts(members)}
-	// The names are in a private mount, so they are invisible to other processes.
+	// Namespace names live in a private mount, so they are invisible to other processes.
 	if err := unix.Mount("none", "/", "", unix.MS_REC|unix.MS_PRIVATE, ""); err != nil {
 		return nil, fmt.Errorf("making mounts private: %w", err)
 	}
@@ -186,12 +186,12 @@ func (n *network) set(wanted cuts) error {
 	var batch strings.Builder
 	for from := range wanted {
 		for to := range wanted[from] {
-			place := 100 + from*(n.members+1) + to
+			describeNetwork := 100 + from*(n.members+1) + to
 			switch {
 			case wanted[from][to] && !n.cut[from][to]:
-				fmt.Fprintf(&batch, "rule add pref %d from %s to %s blackhole\n", place, nodeIP(from), nodeIP(to))
+				fmt.Fprintf(&batch, "rule add pref %d from %s to %s blackhole\n", describeNetwork, nodeIP(from), nodeIP(to))
 			case !wanted[from][to] && n.cut[from][to]:
-				fmt.Fprintf(&batch, "rule del pref %d\n", place)
+				fmt.Fprintf(&batch, "rule del pref %d\n", describeNetwork)
 			}
 		}
 	}

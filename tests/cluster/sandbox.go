@@ -21,13 +21,13 @@ import (
 
 const (
 	insideVariable  = "CLUSTER_INSIDE" // contains the working directory
-	directoryPrefix    = "tenure-cluster-"
+	directoryPrefix = "tenure-cluster-"
 	needsNamespaces = "network and disk faults need root and namespaces; -loopback runs only the others"
 )
 
-// enclose runs the test in its own namespaces, or on loopback with -loopback.
+// runSandboxed runs the test in its own namespaces, or on loopback with -loopback.
 // Afterwards, it removes the working directory.
-func enclose(o *options) (int, error) {
+func runSandboxed(o *options) (int, error) {
 	sweep(o.dir)
 	directory, err := filepath.Abs(filepath.Join(o.dir, directoryPrefix+strconv.Itoa(os.Getpid())))
 	if err != nil {
@@ -55,8 +55,8 @@ func child(o *options, directory string, flags uintptr) (int, error) {
 	cmd := exec.Command("/proc/self/exe", args...)
 	cmd.Env = append(os.Environ(), insideVariable+"="+directory)
 	cmd.Stdout, cmd.Stderr = os.Stdout, os.Stderr
-	// In its own process group, so that Ctrl-C only reaches this process, which then ends the
-	// child.
+	// The child gets its own process group, so that Ctrl-C only reaches this process, which then
+	// ends the child.
 	cmd.SysProcAttr = &syscall.SysProcAttr{Cloneflags: flags, Pdeathsig: syscall.SIGKILL, Setpgid: true}
 	interrupts := make(chan os.Signal, 1)
 	signal.Notify(interrupts, os.Interrupt, syscall.SIGTERM, syscall.SIGHUP)

@@ -15,23 +15,23 @@ import (
 	"tenure.dev/tests/launch"
 )
 
-// spoiler modifies a correct history, or the data of the members, in one small way that no correct
+// mutation modifies a correct history, or the data of the members, in one small way that no correct
 // cluster can cause. It returns false if the history has nothing to modify.
-type spoiler struct {
+type mutation struct {
 	name  string
 	found string // the check that must detect it
-	spoil func(*history, *ends) bool
+	spoil func(*history, *finalState) bool
 }
 
-func spoilers() []spoiler {
-	return []spoiler{
-		{"a read returns the value before the last acknowledged write", byRegisters, func(h *history, _ *ends) bool {
+func mutations() []mutation {
+	return []mutation{
+		{"a read returns the value before the last acknowledged write", byRegisters, func(h *history, _ *finalState) bool {
 			return change(h.ops, func(o *op) bool {
-				if o.Kind != read || o.Outcome != answered {
+				if o.Kind != read || o.Outcome != acknowledged {
 					return false
 				}
 				for _, w := range h.ops {
-					if w.Kind == write && w.Outcome == answered && w.Key == o.Key && w.Return < o.Call && w.Arg == o.Got && w.Got != "" {
+					if w.Kind == write && w.Outcome == acknowledged && w.Key == o.Key && w.Return < o.Call && w.Arg == o.Got && w.Got != "" {
 						o.Got, o.GotRev = w.Got, w.GotRev
 						return true
 					}
@@ -39,22 +39,22 @@ func spoilers() []spoiler {
 				return false
 			})
 		}},
-		{"an acknowledged write of a register was never made", byRegisters, func(h *history, _ *ends) bool {
+		{"an acknowledged write of a register was never made", byRegisters, func(h *history, _ *finalState) bool {
 			seen := observed(h)
 			for i, o := range h.ops {
-				if o.Kind == write && o.Outcome == answered && seen[o.Arg] {
+				if o.Kind == write && o.Outcome == acknowledged && seen[o.Arg] {
 					h.ops = slices.Delete(h.ops, i, i+1)
 					return true
 				}
 			}
 			return false
 		}},
-		{"the last read misses an acknowledged write", byRegisters, func(h *history, _ *ends) bool {
+		{"the last read misses an acknowledged write", byRegisters, func(h *history, _ *finalState) bool {
 			// A deletion with an unknown outcome may take effect at any time, so skip keys that
 			// have one.
 			open := map[string]bool{}
 			for _, o := range h.ops {
-				open[o.Key] = open[o.Key] || o.Outcome != answered
+				open[o.Key] = open[o.Key] || o.Outcome != acknowledged
 			}
 			return change(h.ops, func(o *op) bool {
 				if o.Client != -1 || o.Got == "" || open[o.Key] {
@@ -64,16 +64,16 @@ func spoilers() []spoiler {
 				return true
 			})
 		}},
-		{"two swaps from one value succeed", byRegisters, func(h *history, _ *ends) bool {
+		{"two swaps from one value succeed", byRegisters, func(h *history, _ *finalState) bool {
 			return change(h.ops, func(o *op) bool {
-				if o.Kind != swap || o.Outcome != answered || o.Done || o.Got == "" {
+				if o.Kind != swap || o.Outcome != acknowledged || o.Done || o.Got == "" {
 					return false
 				}
 				o.Done, o.Got = true, o.Expect
 				return true
 			})
 		}},
-		{"a read returns half of a transaction", byRegisters, func(h *history, _ *ends) bool {
+		{"a read returns half of a transaction", byRegisters, func(h *history, _ *finalState) bool {
 			return change(h.ops, func(o *op) bool {
 				if o.Key[:4] != "pair" || o.Kind != read || o.Got == "" {
 					return false
@@ -82,16 +82,16 @@ func spoilers() []spoiler {
 				return true
 			})
 		}},
-		{"a write with an unknown outcome takes effect twice", byRegisters, func(h *history, _ *ends) bool {
+		{"a write with an unknown outcome takes effect twice", byRegisters, func(h *history, _ *finalState) bool {
 			for i, o := range h.ops {
-				if o.Kind != write || o.Outcome != answered || o.Got == "" {
+				if o.Kind != write || o.Outcome != acknowledged || o.Got == "" {
 					continue
 				}
-				// The value that it has replaced returns afterwards.
+				// The value that this write replaced reappears afterwards.
 				late := o
 				late.Kind, late.Arg, late.Call, late.Return, late.Got = read, "", o.Return+1, o.Return+2, o.Got
 				for _, other := range h.ops {
-					if other.Key == o.Key && other.Outcome == answered && other.Kind != read && other.Return > o.Call && other.Call < late.Return && other.Arg != o.Arg {
+					if other.Key == o.Key && other.Outcome == acknowledged && other.Kind != read && other.Return > o.Call && other.Call < late.Return && other.Arg != o.Arg {
 						late.Key = ""
 					}
 				}
@@ -102,17 +102,17 @@ func spoilers() []spoiler {
 			}
 			return false
 		}},
-		{"a read has an older revision than the write before it", byRevisions, func(h *history, _ *ends) bool {
-			first := h.ops[slices.IndexFunc(h.ops, func(o op) bool { return o.Outcome == answered })]
+		{"a read has an older revision than the write before it", byRevisions, func(h *history, _ *finalState) bool {
+			first := h.ops[slices.IndexFunc(h.ops, func(o op) bool { return o.Outcome == acknowledged })]
 			return change(h.ops, func(o *op) bool {
-				if o.Kind != read || o.Outcome != answered || o.Call <= first.Return {
+				if o.Kind != read || o.Outcome != acknowledged || o.Call <= first.Return {
 					return false
 				}
 				o.Rev = first.Rev - 1
 				return true
 			})
 		}},
-		{"a write takes effect twice, so its value has two revisions", byContents, func(h *history, e *ends) bool {
+		{"a write takes effect twice, so its value has two revisions", byContents, func(h *history, e *finalState) bool {
 			return change(h.ops, func(o *op) bool {
 				if o.Client != -1 || o.GotRev == 0 || o.Key[:3] != "reg" {
 					return false
@@ -128,7 +128,7 @@ func spoilers() []spoiler {
 				return true
 			})
 		}},
-		{"a refused write is visible", byRefused, func(h *history, _ *ends) bool {
+		{"a refused write is visible", byRefused, func(h *history, _ *finalState) bool {
 			seen := observed(h)
 			return change(h.ops, func(o *op) bool {
 				if o.Kind != write || !seen[o.Arg] {
@@ -138,53 +138,53 @@ func spoilers() []spoiler {
 				return true
 			})
 		}},
-		{"an acknowledged key is lost", byAdditions, func(h *history, e *ends) bool {
+		{"an acknowledged key is lost", byAdditions, func(h *history, e *finalState) bool {
 			return loseOne(h, e)
 		}},
-		{"a stale read returns a value that was never written", byStale, func(h *history, _ *ends) bool {
+		{"a stale read returns a value that was never written", byStale, func(h *history, _ *finalState) bool {
 			return change(h.stale, func(s *staleRead) bool {
 				s.Got = "never written"
 				return true
 			})
 		}},
-		{"a member goes back in time", byStale, func(h *history, _ *ends) bool {
+		{"a member goes back in time", byStale, func(h *history, _ *finalState) bool {
 			s := h.stale[0]
 			s.Call, s.Return, s.Rev, s.Got, s.GotRev = s.Return+1, s.Return+2, s.Rev-1, "", 0
 			h.stale = append(h.stale, s)
 			return true
 		}},
-		{"a second owner begins before the lease of the first one has ended", byHolds, func(h *history, _ *ends) bool {
+		{"a second owner begins before the lease of the first one has ended", byHolds, func(h *history, _ *finalState) bool {
 			for before, after := range successions(h) {
 				h.holds[slices.Index(h.holds, before)].Until = after.From + 1
 				return true
 			}
 			return false
 		}},
-		{"a token is issued twice", byTokens, func(h *history, _ *ends) bool {
+		{"a token is issued twice", byTokens, func(h *history, _ *finalState) bool {
 			for before, after := range successions(h) {
 				h.holds[slices.Index(h.holds, after)].Token = before.Token
 				return true
 			}
 			return false
 		}},
-		{"two owners write the same number", byCounts, func(h *history, _ *ends) bool {
+		{"two owners write the same number", byCounts, func(h *history, _ *finalState) bool {
 			again := h.counts[slices.IndexFunc(h.counts, isCounted)]
 			again.Token++
 			h.counts = append(h.counts, again)
 			return true
 		}},
-		{"a lease that is renewed is reported as gone", byLeases, func(h *history, _ *ends) bool {
+		{"a lease that is renewed is reported as gone", byLeases, func(h *history, _ *finalState) bool {
 			return change(h.leases, func(e *leaseEvent) bool {
-				if e.What != granted || e.Return-e.Call > int64(time.Second) {
+				if e.Kind != granted || e.Return-e.Call > int64(time.Second) {
 					return false
 				}
 				again := *e
-				again.What, again.Return = gone, e.Return+1
+				again.Kind, again.Return = gone, e.Return+1
 				h.leases = append(h.leases, again)
 				return true
 			})
 		}},
-		{"an abandoned lease stays alive", byAbandoned, func(h *history, e *ends) bool {
+		{"an abandoned lease stays alive", byAbandoned, func(h *history, e *finalState) bool {
 			if len(h.leases) == 0 || len(e.images[0]) == 0 {
 				return false
 			}
@@ -193,7 +193,7 @@ func spoilers() []spoiler {
 			e.images[0][0] = kv
 			return true
 		}},
-		{"a watcher gets an event twice", byEvents, func(h *history, _ *ends) bool {
+		{"a watcher gets an event twice", byEvents, func(h *history, _ *finalState) bool {
 			for i, e := range h.events {
 				if e.Key != "" {
 					h.events = slices.Insert(h.events, i, e)
@@ -202,7 +202,7 @@ func spoilers() []spoiler {
 			}
 			return false
 		}},
-		{"a watcher misses an event", byEvents, func(h *history, _ *ends) bool {
+		{"a watcher misses an event", byEvents, func(h *history, _ *finalState) bool {
 			for i, e := range h.events {
 				if e.Key != "" {
 					h.events = slices.Delete(h.events, i, i+1)
@@ -211,12 +211,12 @@ func spoilers() []spoiler {
 			}
 			return false
 		}},
-		{"one member has lost a key", byImages, func(_ *history, e *ends) bool {
+		{"one member has lost a key", byImages, func(_ *history, e *finalState) bool {
 			last := len(e.images) - 1
 			e.images[last] = e.images[last][1:]
 			return true
 		}},
-		{"one member has another value", byImages, func(_ *history, e *ends) bool {
+		{"one member has another value", byImages, func(_ *history, e *finalState) bool {
 			kv := proto.Clone(e.images[1][0]).(*mvccpb.KeyValue)
 			kv.Value = append(kv.Value, '!')
 			e.images[1][0] = kv
@@ -235,9 +235,9 @@ func change[T any](list []T, f func(*T) bool) bool {
 	return false
 }
 
-func loseOne(h *history, e *ends) bool {
+func loseOne(h *history, e *finalState) bool {
 	for _, a := range h.added {
-		if a.Outcome == answered {
+		if a.Outcome == acknowledged {
 			for i := range e.images {
 				e.images[i] = slices.DeleteFunc(e.images[i], func(kv *mvccpb.KeyValue) bool { return string(kv.Key) == a.Key })
 			}
@@ -264,24 +264,24 @@ func (t *test) selfcheck() error {
 	}
 	n.round("an unmodified history", faultNamed("kill -9 of the leader"))
 	clients.stop()
-	e, err := readEnds(c, t.history)
+	e, err := readFinalState(c, t.history)
 	if err != nil {
 		return err
 	}
 	evidence := filepath.Join(c.directory, "evidence")
-	t.check("an unmodified history", firstProblem(judge(t.history, e, evidence)))
+	t.check("an unmodified history", firstProblem(checkHistory(t.history, e, evidence)))
 	scratch := filepath.Join(c.directory, "spoiled")
 	if err := os.MkdirAll(scratch, 0o755); err != nil {
 		return err
 	}
-	for _, s := range spoilers() {
+	for _, s := range mutations() {
 		h, spoiled := t.history.copied(), e.copied()
 		if !s.spoil(h, spoiled) {
 			t.check("modified: "+s.name, errors.New("the history has nothing to modify"))
 			continue
 		}
 		err := errors.New("no check has detected it")
-		for _, v := range judge(h, spoiled, scratch) {
+		for _, v := range checkHistory(h, spoiled, scratch) {
 			if v.name == s.found && v.err() != nil {
 				err = nil
 			}
@@ -290,21 +290,21 @@ func (t *test) selfcheck() error {
 			fmt.Println("ok   detected: " + s.name)
 		}
 	}
-	t.checkAskers(n)
+	t.checkLiveChecks(n)
 	fmt.Println(t.history.summary())
 	return nil
 }
 
-func isCounted(c count) bool { return c.Outcome == answered }
+func isCounted(c count) bool { return c.Outcome == acknowledged }
 
 // hasEnough returns nil when the history contains something for every spoiler.
 func (h *history) hasEnough() error {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	// One spoiler needs a key that is no longer used, and whose calls were all answered.
+	// One spoiler needs a key that is no longer used, and whose calls were all acknowledged.
 	open, isSettled := map[string]bool{}, false
 	for _, o := range h.ops {
-		open[o.Key] = open[o.Key] || o.Outcome != answered
+		open[o.Key] = open[o.Key] || o.Outcome != acknowledged
 	}
 	for _, o := range h.ops {
 		isOld := (o.Call/int64(epoch)+1)*int64(epoch)+int64(callLimit) < h.now()
@@ -325,16 +325,16 @@ func firstProblem(verdicts []*verdict) error {
 	return nil
 }
 
-func (e *ends) copied() *ends {
+func (e *finalState) copied() *finalState {
 	images := make([][]*mvccpb.KeyValue, len(e.images))
 	for i, image := range e.images {
 		images[i] = slices.Clone(image)
 	}
-	return &ends{revision: e.revision, images: images}
+	return &finalState{revision: e.revision, images: images}
 }
 
-// checkAskers tests the checks that call members, in situations where they must fail.
-func (t *test) checkAskers(n *nemesis) {
+// checkLiveChecks tests the checks that call members, in situations where they must fail.
+func (t *test) checkLiveChecks(n *nemesis) {
 	c := t.cluster
 	noticed := func(name string, yes bool) {
 		var err error
@@ -350,7 +350,7 @@ func (t *test) checkAskers(n *nemesis) {
 		return
 	}
 	// Five of nine checks must fail: the writes and reads of both waves, and /readyz.
-	wrong := slices.DeleteFunc(n.refusals([]int{0}), func(a answer) bool { return a.err == nil })
+	wrong := slices.DeleteFunc(n.refusals([]int{0}), func(a checkResult) bool { return a.err == nil })
 	noticed("a healthy cluster does not refuse like a minority", len(wrong) == 5)
 	if c.net != nil {
 		wanted := noCuts(t.o.members)

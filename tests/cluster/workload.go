@@ -20,7 +20,7 @@ import (
 const (
 	callLimit    = 2500 * time.Millisecond
 	keysAtATime  = 4
-	epoch        = 5 * time.Second // then new keys, so that each history stays small enough for the checker
+	epoch        = 5 * time.Second // keys change after this time, so that each history stays small enough for the checker
 	roamers      = 4               // clients with the addresses of all members
 	mutexClients = 4
 	electClients = 3
@@ -32,7 +32,7 @@ const (
 	register     = "register" // incremented only by the owner of the mutex
 )
 
-// clients use the unmodified library until stop.
+// clients runs the workload with the unmodified client library until stop is called.
 type clients struct {
 	cluster *cluster
 	history *history
@@ -91,8 +91,8 @@ func startClients(c *cluster, h *history, seed uint64) (*clients, error) {
 // stop ends the clients. Calls that are in progress get an unknown outcome. It may be called twice.
 func (w *clients) stop() {
 	w.cancel()
-	// Close them first, because the library's own clean-up waits for a server while the client is
-	// open.
+	// Close the clients first, because the library's own clean-up waits for a server while a client
+	// is open.
 	for _, client := range w.open {
 		client.Close()
 	}
@@ -148,7 +148,7 @@ func (w *worker) useRegisters(ctx context.Context) {
 			o.Kind = remove
 		}
 		w.do(ctx, &o)
-		if o.Outcome == answered {
+		if o.Outcome == acknowledged {
 			last[key] = o.after()
 			w.wait(ctx, 5*time.Millisecond, 25*time.Millisecond)
 		} else {
@@ -157,7 +157,7 @@ func (w *worker) useRegisters(ctx context.Context) {
 	}
 }
 
-// after returns the value of the register after an answered call.
+// after returns the value of the register after an acknowledged call.
 func (o *op) after() string {
 	switch {
 	case o.Kind == read || (o.Kind == swap || o.Kind == take) && !o.Done:
@@ -175,7 +175,7 @@ func (w *worker) do(ctx context.Context, o *op) {
 	err := w.ask(call, o)
 	o.Return = w.history().now()
 	if err != nil {
-		o.Outcome, o.Error = judgeError(err), err.Error()
+		o.Outcome, o.Error = classifyError(err), err.Error()
 	}
 	record(w.history(), &w.history().ops, *o)
 }
@@ -183,28 +183,28 @@ func (w *worker) do(ctx context.Context, o *op) {
 func (w *worker) ask(ctx context.Context, o *op) error {
 	switch o.Kind {
 	case read:
-		answer, err := w.client.Get(ctx, o.Key)
+		response, err := w.client.Get(ctx, o.Key)
 		if err == nil {
-			o.Rev = answer.Header.Revision
-			o.saw(answer.Kvs)
+			o.Rev = response.Header.Revision
+			o.saw(response.Kvs)
 		}
 		return err
 	case write:
-		answer, err := w.client.Put(ctx, o.Key, o.Arg, clientv3.WithPrevKV())
+		response, err := w.client.Put(ctx, o.Key, o.Arg, clientv3.WithPrevKV())
 		if err == nil {
-			o.Rev = answer.Header.Revision
-			if answer.PrevKv != nil {
-				o.Got, o.GotRev = string(answer.PrevKv.Value), answer.PrevKv.ModRevision
+			o.Rev = response.Header.Revision
+			if response.PrevKv != nil {
+				o.Got, o.GotRev = string(response.PrevKv.Value), response.PrevKv.ModRevision
 			}
 		}
 		return err
 	case remove:
-		answer, err := w.client.Delete(ctx, o.Key, clientv3.WithPrevKV())
+		response, err := w.client.Delete(ctx, o.Key, clientv3.WithPrevKV())
 		if err == nil {
-			o.Rev = answer.Header.Revision
-			o.saw(answer.PrevKvs)
-			if answer.Deleted != int64(len(answer.PrevKvs)) {
-				return fmt.Errorf("deleted %d keys, but returned %d", answer.Deleted, len(answer.PrevKvs))
+			o.Rev = response.Header.Revision
+			o.saw(response.PrevKvs)
+			if response.Deleted != int64(len(response.PrevKvs)) {
+				return fmt.Errorf("deleted %d keys, but returned %d", response.Deleted, len(response.PrevKvs))
 			}
 		}
 		return err
@@ -217,12 +217,12 @@ func (w *worker) ask(ctx context.Context, o *op) error {
 	if o.Kind == take {
 		change = clientv3.OpDelete(o.Key, clientv3.WithPrevKV())
 	}
-	answer, err := w.client.Txn(ctx).If(compare).Then(change).Else(clientv3.OpGet(o.Key)).Commit()
+	response, err := w.client.Txn(ctx).If(compare).Then(change).Else(clientv3.OpGet(o.Key)).Commit()
 	if err != nil {
 		return err
 	}
-	o.Rev, o.Done = answer.Header.Revision, answer.Succeeded
-	switch inner := answer.Responses[0].Response.(type) {
+	o.Rev, o.Done = response.Header.Revision, response.Succeeded
+	switch inner := response.Responses[0].Response.(type) {
 	case *pb.ResponseOp_ResponseRange:
 		o.saw(inner.ResponseRange.Kvs)
 	case *pb.ResponseOp_ResponsePut:
@@ -239,13 +239,13 @@ func (w *worker) readStale(ctx context.Context, key string) {
 	call, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 	life, sent := w.only.Starts(), w.history().now()
-	answer, err := w.client.Get(call, key, clientv3.WithSerializable())
+	response, err := w.client.Get(call, key, clientv3.WithSerializable())
 	if err != nil || life != w.only.Starts() {
 		return
 	}
-	s := staleRead{At: w.only.index, Life: life, Key: key, Rev: answer.Header.Revision, Call: sent, Return: w.history().now()}
-	if len(answer.Kvs) > 0 {
-		s.Got, s.GotRev = string(answer.Kvs[0].Value), answer.Kvs[0].ModRevision
+	s := staleRead{At: w.only.index, Life: life, Key: key, Rev: response.Header.Revision, Call: sent, Return: w.history().now()}
+	if len(response.Kvs) > 0 {
+		s.Got, s.GotRev = string(response.Kvs[0].Value), response.Kvs[0].ModRevision
 	}
 	record(w.history(), &w.history().stale, s)
 }
@@ -263,14 +263,14 @@ func (w *worker) usePairs(ctx context.Context) {
 		}
 		call, cancel := context.WithTimeout(ctx, callLimit)
 		o.Call = w.history().now()
-		answer, err := w.client.Txn(call).Then(left, right).Commit()
+		response, err := w.client.Txn(call).Then(left, right).Commit()
 		o.Return = w.history().now()
 		cancel()
 		if err != nil {
-			o.Outcome, o.Error = judgeError(err), err.Error()
+			o.Outcome, o.Error = classifyError(err), err.Error()
 		} else {
-			o.Rev = answer.Header.Revision
-			o.Got, o.GotRev = pairOf(answer)
+			o.Rev = response.Header.Revision
+			o.Got, o.GotRev = pairOf(response)
 		}
 		record(w.history(), &w.history().ops, o)
 		w.wait(ctx, 10*time.Millisecond, 40*time.Millisecond)
@@ -278,9 +278,9 @@ func (w *worker) usePairs(ctx context.Context) {
 }
 
 // pairOf returns the value of both keys. If they differ, it returns a value that was never written.
-func pairOf(answer *clientv3.TxnResponse) (string, int64) {
+func pairOf(response *clientv3.TxnResponse) (string, int64) {
 	values, revisions := [2]string{}, [2]int64{}
-	for i, inner := range answer.Responses {
+	for i, inner := range response.Responses {
 		kv := inner.GetResponsePut().GetPrevKv()
 		if kvs := inner.GetResponseRange().GetKvs(); len(kvs) > 0 {
 			kv = kvs[0]
@@ -298,12 +298,12 @@ func (w *worker) addKeys(ctx context.Context) {
 	for n := 0; ctx.Err() == nil; n++ {
 		a := addition{Key: fmt.Sprintf("set/%d/%06d", w.id, n)}
 		call, cancel := context.WithTimeout(ctx, callLimit)
-		answer, err := w.client.Put(call, a.Key, a.Key)
+		response, err := w.client.Put(call, a.Key, a.Key)
 		cancel()
 		if err == nil {
-			a.Rev = answer.Header.Revision
+			a.Rev = response.Header.Revision
 		} else {
-			a.Outcome = judgeError(err)
+			a.Outcome = classifyError(err)
 		}
 		record(w.history(), &w.history().added, a)
 		w.wait(ctx, 20*time.Millisecond, 60*time.Millisecond)
@@ -313,8 +313,8 @@ func (w *worker) addKeys(ctx context.Context) {
 // watchKeys watches these keys from the first revision on. The library has to keep the watch alive.
 func (w *worker) watchKeys(ctx context.Context) {
 	record(w.history(), &w.history().events, event{Watcher: w.id, At: w.at})
-	for answer := range w.client.Watch(ctx, "set/", clientv3.WithPrefix(), clientv3.WithRev(1)) {
-		for _, e := range answer.Events {
+	for response := range w.client.Watch(ctx, "set/", clientv3.WithPrefix(), clientv3.WithRev(1)) {
+		for _, e := range response.Events {
 			record(w.history(), &w.history().events, event{Watcher: w.id, At: w.at, Key: string(e.Kv.Key), Rev: e.Kv.ModRevision})
 		}
 	}
@@ -380,17 +380,17 @@ func (w *worker) grant(ctx context.Context, ttl int64) (*lease, error) {
 	call, cancel := context.WithTimeout(ctx, callLimit)
 	defer cancel()
 	sent := w.history().now()
-	answer, err := w.client.Grant(call, ttl)
+	response, err := w.client.Grant(call, ttl)
 	if err != nil {
 		return nil, err
 	}
-	l := &lease{id: answer.ID, ttl: answer.TTL, deadline: sent + answer.TTL*int64(time.Second)}
+	l := &lease{id: response.ID, ttl: response.TTL, deadline: sent + response.TTL*int64(time.Second)}
 	w.leaseEvent(l, granted, sent, "granted")
 	return l, nil
 }
 
-func (w *worker) leaseEvent(l *lease, what leaseWhat, sent int64, how string) {
-	record(w.history(), &w.history().leases, leaseEvent{Lease: int64(l.id), What: what, Call: sent, Return: w.history().now(), TTL: l.ttl, How: how})
+func (w *worker) leaseEvent(l *lease, eventKind leaseEventKind, sent int64, how string) {
+	record(w.history(), &w.history().leases, leaseEvent{Lease: int64(l.id), Kind: eventKind, Call: sent, Return: w.history().now(), TTL: l.ttl, How: how})
 }
 
 func (l *lease) until() int64 {
@@ -440,8 +440,8 @@ func (w *worker) renew(ctx context.Context, l *lease) (int64, error) {
 	if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: int64(l.id)}); err != nil {
 		return 0, err
 	}
-	answer, err := stream.Recv()
-	return answer.GetTTL(), err
+	response, err := stream.Recv()
+	return response.GetTTL(), err
 }
 
 // owner is a session of the library with a lease whose deadline is known.
@@ -529,8 +529,8 @@ func (w *worker) ownMutex(ctx context.Context, o *owner) (well, walkedAway bool)
 	counted := w.count(ctx, o, isOwner, h.Token)
 	w.wait(ctx, 5*time.Millisecond, 150*time.Millisecond)
 	if w.rng.IntN(10) == 0 {
-		// It has left without unlocking, and may consider itself the owner until its lease has
-		// expired.
+		// The client abandoned the lease without unlocking, and may consider itself the owner until
+		// the lease expires.
 		o.rest()
 		h.Until = o.until()
 		record(w.history(), &w.history().holds, h)
@@ -561,11 +561,11 @@ func (w *worker) count(ctx context.Context, o *owner, isOwner clientv3.Cmp, toke
 		c.Number = before + 1
 	}
 	sent := w.history().now()
-	answer, err := w.client.Txn(call).If(isOwner).Then(clientv3.OpPut(register, fmt.Sprintf("%d %d", c.Number, token))).Commit()
+	response, err := w.client.Txn(call).If(isOwner).Then(clientv3.OpPut(register, fmt.Sprintf("%d %d", c.Number, token))).Commit()
 	switch {
 	case err != nil:
-		c.Outcome = judgeError(err)
-	case !answer.Succeeded:
+		c.Outcome = classifyError(err)
+	case !response.Succeeded:
 		w.leaseEvent(o.lease, gone, sent, "the mutex key is no longer its own")
 		return false
 	}

@@ -12,9 +12,9 @@ import (
 type client struct {
 	Name        string
 	Command     []string
-	Directory      string // where the command runs; "" is here
+	Directory   string // the command's working directory; "" is the current one
 	Environment []string
-	build       []string // commands that make the driver
+	build       []string // commands that build the driver
 }
 
 // The clients of this repository. Their commands run in its root.
@@ -32,7 +32,7 @@ var ours = []client{
 		"go -C clients/go build -o ../../target/conformance/go ./cmd/conformance",
 	}},
 	{Name: "Rust", Command: strings.Fields("target/debug/examples/conformance"), build: []string{
-		// The same packages as for the other tests, so that nothing is compiled twice.
+		// Build the same packages as the other tests do, so that nothing is compiled twice.
 		"cargo build --quiet --workspace --example conformance",
 	}},
 }

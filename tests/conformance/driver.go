@@ -28,7 +28,7 @@ type driver struct {
 	waiting map[int]chan reply
 	words   []string // the last lines of its standard error
 	ended   bool
-	killed  bool // by us
+	killed  bool // killed by this program
 }
 
 // reply is the result of a call: either OK or Error is set.
@@ -160,7 +160,7 @@ func (d *driver) call(call map[string]any) (<-chan reply, error) {
 	}
 	waiting := make(chan reply, 1)
 	d.waiting[d.lastID] = waiting
-	// A line fits into the pipe, so a frozen driver does not block this.
+	// A line fits into the pipe's buffer, so a frozen driver does not block this write.
 	_, err = d.stdin.Write(append(line, '\n'))
 	return waiting, err
 }

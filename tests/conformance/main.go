@@ -3,9 +3,9 @@
 //
 //	conformance [-build] [-client NAME=COMMAND]... [-only RE] [-list] [-table FILE] [-selfcheck]
 //
-// Each scenario has its own members, a bad network in front of them, and one process of the client
-// (its driver). The program checks the responses of the client, and asks the members directly for
-// their state.
+// Each scenario has its own members, proxies that inject network faults, and one process of the
+// client (its driver). The program checks the responses of the client, and asks the members
+// directly for their state.
 //
 // The scenarios are in scenarios/*.json. README.md describes them and the protocol of a driver.
 // TENURE is the path of the tenure binary.
@@ -163,12 +163,12 @@ func playAll(o options, chosen []scenario) []verdict {
 		mu    sync.Mutex
 		group sync.WaitGroup
 	)
-	places := make(chan struct{}, o.parallel)
+	slots := make(chan struct{}, o.parallel)
 	for _, s := range order {
 		for c := range o.clients {
-			places <- struct{}{}
+			slots <- struct{}{}
 			group.Go(func() {
-				defer func() { <-places }()
+				defer func() { <-slots }()
 				began := time.Now()
 				err := play(o.binary, o.clients[c], chosen[s], launch.Timeout)
 				it := verdict{client: c, scenario: s, err: err, took: time.Since(began)}

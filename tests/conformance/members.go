@@ -34,7 +34,7 @@ func startCluster(binary, directory string, s scenario) (*cluster, error) {
 		members: launch.New(command, filepath.Join(directory, "data"), max(s.Members, 1)),
 		direct:  &http.Client{Timeout: 2 * launch.Timeout, Transport: &http.Transport{MaxIdleConnsPerHost: 4}},
 	}
-	// A door keeps the address of a member that is killed.
+	// A proxy keeps its member's address after a kill, so the port must be reserved.
 	if slices.ContainsFunc(s.Steps, func(s step) bool { return s.Member != "" }) {
 		for _, m := range c.members {
 			m.Port = launch.Reserve()
@@ -132,7 +132,7 @@ func (c *cluster) do(verb string, i int) error {
 	case "start":
 		return m.Spawn()
 	case "split":
-		// This happens if a disk was replaced, and the member is started without `--join`.
+		// Simulates a member whose disk was replaced, and which is started without `--join`.
 		m.Kill()
 		m.Command, m.Cluster = strings.Replace(m.Command, " --cluster {cluster}", "", 1), launch.Cluster{m}
 		if err := os.RemoveAll(m.Dir); err != nil {
@@ -147,13 +147,13 @@ func (c *cluster) do(verb string, i int) error {
 	return fmt.Errorf("a member cannot %q: say `kill`, `start`, `split`, `freeze` or `continue`", verb)
 }
 
-type answer struct {
+type response struct {
 	status int
 	body   []byte
 }
 
-// ask calls the HTTP API of any member that can answer, without the client under test.
-func (c *cluster) ask(method, path string, body []byte, id string) (got answer, err error) {
+// ask calls the HTTP API of any member that can respond, bypassing the client under test.
+func (c *cluster) ask(method, path string, body []byte, id string) (got response, err error) {
 	err = launch.Until(launch.Timeout, func() error {
 		last := errors.New("every member is killed, frozen or alone")
 		for _, m := range c.members {
@@ -174,10 +174,10 @@ func (c *cluster) ask(method, path string, body []byte, id string) (got answer, 
 	return got, err
 }
 
-func (c *cluster) send(m *launch.Member, method, path string, body []byte, id string) (answer, error) {
+func (c *cluster) send(m *launch.Member, method, path string, body []byte, id string) (response, error) {
 	request, err := http.NewRequest(method, m.URL()+path, bytes.NewReader(body))
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	if id != "" {
 		request.Header.Set("Idempotency-Key", id)
@@ -187,9 +187,9 @@ func (c *cluster) send(m *launch.Member, method, path string, body []byte, id st
 	}
 	reply, err := c.direct.Do(request)
 	if err != nil {
-		return answer{}, err
+		return response{}, err
 	}
 	defer reply.Body.Close()
 	text, err := io.ReadAll(reply.Body)
-	return answer{reply.StatusCode, text}, err
+	return response{reply.StatusCode, text}, err
 }

@@ -20,8 +20,8 @@ import (
 	"tenure.dev/tests/launch"
 )
 
-// starting limits how many scenarios start their processes at once. That takes most of the CPU time
-// of a scenario, and must not delay the clients of those which are already running.
+// starting limits how many scenarios start their processes at once. Startup takes most of a
+// scenario's CPU time, and must not delay the clients of running scenarios.
 var starting = make(chan struct{}, runtime.NumCPU())
 
 // reference is `$name.field.0`.
@@ -30,22 +30,22 @@ var reference = regexp.MustCompile(`\$\w+(\.\w+)*`)
 // errUnsupported means that the client does not have a call.
 var errUnsupported = errors.New("the client lacks it")
 
-// stage is the environment of one scenario: members, doors and a driver that no other scenario
+// stage is the environment of one scenario: members, proxies and a driver that no other scenario
 // uses.
 type stage struct {
-	directory  string
-	client  client
-	cluster *cluster
-	doors   []*door
-	scheme  string // of the addresses that the client gets
-	driver  *driver
+	directory string
+	client    client
+	cluster   *cluster
+	proxies   []*proxy
+	scheme    string // the URL scheme of the addresses that the client gets
+	driver    *driver
 	// The limit of every wait.
 	patience time.Duration
 	// The results of calls and when they ended, by name.
 	results map[string]any
 	ended   map[string]time.Time
 	open    map[string][]<-chan outcome
-	// The client does not support a call.
+	// Set if the client does not support one of the scenario's calls.
 	lacks atomic.Bool
 }
 
@@ -73,14 +73,14 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 	if s.Guarded {
 		st.scheme, st.client.Environment = "https://", append(st.cluster.login, client.Environment...)
 	}
-	for i := range max(s.Doors, s.Members, 1) {
+	for i := range max(s.Proxies, s.Members, 1) {
 		member := st.cluster.members[i%len(st.cluster.members)]
-		door, err := newDoor(fmt.Sprint("127.0.0.1:", launch.Reserve()), member.Addr())
+		proxy, err := newProxy(fmt.Sprint("127.0.0.1:", launch.Reserve()), member.Addr())
 		if err != nil {
 			return err
 		}
-		defer door.close()
-		st.doors = append(st.doors, door)
+		defer proxy.close()
+		st.proxies = append(st.proxies, proxy)
 	}
 	defer func() {
 		if st.driver != nil {
@@ -109,10 +109,10 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 func (st *stage) do(s *step) error {
 	switch {
 	case s.Net != "":
-		for i, door := range st.doors {
-			// The door of a killed member stays closed.
-			if (s.Door == nil || *s.Door == i) && st.cluster.members[i%len(st.cluster.members)].Alive() {
-				if err := door.set(s.Net); err != nil {
+		for i, proxy := range st.proxies {
+			// The proxy of a killed member stays closed.
+			if (s.Proxy == nil || *s.Proxy == i) && st.cluster.members[i%len(st.cluster.members)].Alive() {
+				if err := proxy.set(s.Net); err != nil {
 					return err
 				}
 			}
@@ -139,8 +139,8 @@ func (st *stage) drive(verb string) (err error) {
 	switch verb {
 	case "start":
 		var endpoints []string
-		for _, door := range st.doors {
-			endpoints = append(endpoints, st.scheme+door.address)
+		for _, proxy := range st.proxies {
+			endpoints = append(endpoints, st.scheme+proxy.address)
 		}
 		if st.driver, err = startDriver(st.client, endpoints); err != nil {
 			return err
@@ -159,31 +159,31 @@ func (st *stage) drive(verb string) (err error) {
 
 // member acts on a member. `as` stores the member's number, for `$NAME`.
 func (st *stage) member(s *step) error {
-	verb, who, _ := strings.Cut(st.fill(s.Member).(string), " ")
-	i, err := strconv.Atoi(who)
-	if who == "leader" {
+	verb, target, _ := strings.Cut(st.fill(s.Member).(string), " ")
+	i, err := strconv.Atoi(target)
+	if target == "leader" {
 		i, err = st.cluster.leader()
 	}
 	if err == nil && i >= len(st.cluster.members) {
 		err = fmt.Errorf("there are %d, from 0", len(st.cluster.members))
 	}
 	if err != nil {
-		return fmt.Errorf("no member is %q: %w", who, err)
+		return fmt.Errorf("no member is %q: %w", target, err)
 	}
 	if s.As != "" {
 		st.results[s.As] = json.Number(strconv.Itoa(i))
 	}
-	for d, door := range st.doors {
+	for d, proxy := range st.proxies {
 		if d%len(st.cluster.members) == i && verb == "kill" {
-			door.close()
+			proxy.close()
 		}
 	}
 	if err := st.cluster.do(verb, i); err != nil {
 		return err
 	}
-	for d, door := range st.doors {
+	for d, proxy := range st.proxies {
 		if d%len(st.cluster.members) == i && verb == "start" {
-			if err := door.open(); err != nil {
+			if err := proxy.open(); err != nil {
 				return err
 			}
 		}
@@ -202,13 +202,13 @@ func (st *stage) talk(s *step) error {
 	}
 	deadline, name := time.Now().Add(limit), s.As
 	for {
-		waiting := st.open[s.Answer]
-		if s.Answer != "" {
+		waiting := st.open[s.Await]
+		if s.Await != "" {
 			if waiting == nil {
-				return fmt.Errorf("no call named %q is open", s.Answer)
+				return fmt.Errorf("no call named %q is open", s.Await)
 			}
-			delete(st.open, s.Answer)
-			name = s.Answer
+			delete(st.open, s.Await)
+			name = s.Await
 		} else {
 			for range max(s.Times, 1) {
 				one, err := st.begin(s)
@@ -221,12 +221,13 @@ func (st *stage) talk(s *step) error {
 		if s.Later != "" {
 			st.open[s.Later] = waiting
 			if s.Call != "" {
-				// The next step must not overtake the call on its way into the driver.
+				// Wait until the driver has read the call, so that the next step cannot overtake
+				// it.
 				return st.driver.ready()
 			}
 			return nil
 		}
-		err := st.judge(s, name, waiting, time.After(time.Until(deadline)))
+		err := st.checkResults(s, name, waiting, time.After(time.Until(deadline)))
 		if st.lacks.Load() {
 			return errUnsupported
 		}
@@ -288,8 +289,8 @@ func (st *stage) begin(s *step) (<-chan outcome, error) {
 	return waiting, nil
 }
 
-// read turns a response of the HTTP API into a reply of a driver.
-func read(got answer, err error) outcome {
+// read converts an HTTP API response to the format of a driver's reply.
+func read(got response, err error) outcome {
 	if err != nil {
 		return outcome{err: err}
 	}
@@ -305,7 +306,7 @@ func read(got answer, err error) outcome {
 	return outcome{reply: reply{OK: body}}
 }
 
-func (st *stage) judge(s *step, name string, waiting []<-chan outcome, late <-chan time.Time) error {
+func (st *stage) checkResults(s *step, name string, waiting []<-chan outcome, late <-chan time.Time) error {
 	for _, one := range waiting {
 		var got outcome
 		select {

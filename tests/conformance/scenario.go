@@ -19,10 +19,10 @@ var files embed.FS
 type scenario struct {
 	Name    string `json:"name"`
 	Promise string `json:"promise"`
-	// Members of the cluster; 0 counts as 1. Doors is the number of addresses that the client knows:
-	// at least one for each member.
+	// Members is the cluster size; 0 means 1. Proxies is the number of addresses that the client is
+	// given: at least one for each member.
 	Members int `json:"members"`
-	Doors   int `json:"doors"`
+	Proxies int `json:"proxies"`
 	// The member uses TLS and requires a login.
 	Guarded bool   `json:"guarded"`
 	Steps   []step `json:"steps"`
@@ -40,10 +40,10 @@ func (s *scenario) waits() (ms int) {
 
 // step is one action: exactly one field of the first group is set.
 type step struct {
-	Call   string `json:"call"`   // of the client under test
+	Call   string `json:"call"`   // a call of the client under test
 	Ask    string `json:"ask"`    // METHOD /path of the HTTP API, sent directly to a member
-	Answer string `json:"answer"` // of a call that was started with `later`
-	Net    string `json:"net"`    // between client and members, see door.set
+	Await  string `json:"await"`  // waits for a call that was started with `later`
+	Net    string `json:"net"`    // the network between client and members, see proxy.set
 	Driver string `json:"driver"` // freeze, continue, kill or start
 	Member string `json:"member"` // kill, freeze, continue, start or split, and a number or `leader`
 	Cut    string `json:"cut"`    // truncate this file to `bytes`
@@ -53,9 +53,9 @@ type step struct {
 	As    string         `json:"as"`
 	Args  map[string]any `json:"args"`
 	Body  map[string]any `json:"body"`
-	Later string         `json:"later"` // do not wait; `answer` waits for it by this name
+	Later string         `json:"later"` // do not wait; an `await` step refers to the call by this name
 	Times int            `json:"times"` // this number of calls at once
-	Door  *int           `json:"door"`  // from 0; absent: all
+	Proxy *int           `json:"proxy"` // the index of the affected proxy; absent means all
 	Bytes int64          `json:"bytes"`
 	Since string         `json:"since"` // wait_ms counts from the end of the step of this name
 
@@ -63,7 +63,7 @@ type step struct {
 	Gives any  `json:"gives"`
 	Fails any  `json:"fails"`
 	Until bool `json:"until"` // repeat until the result is as expected
-	// Limits for the step. The second one is enforced only with TENURE_TIME_LIMITS=1.
+	// Time limits for the step. latency_ms is enforced only with TENURE_TIME_LIMITS=1.
 	WithinMS  int `json:"within_ms"`
 	LatencyMS int `json:"latency_ms"`
 }
@@ -74,8 +74,8 @@ func (s *step) String() string {
 		return "call " + s.Call
 	case s.Ask != "":
 		return "ask " + s.Ask
-	case s.Answer != "":
-		return "answer " + s.Answer
+	case s.Await != "":
+		return "await " + s.Await
 	case s.Net != "":
 		return "net " + s.Net
 	case s.Driver != "":
@@ -99,7 +99,7 @@ func (s *scenario) check() error {
 		if err := step.check(); err != nil {
 			return fmt.Errorf("step %d: %w", i+1, err)
 		}
-		names := []string{step.Since, step.Answer}
+		names := []string{step.Since, step.Await}
 		for _, path := range reference.FindAllString(show(step), -1) {
 			names = append(names, strings.Split(path[1:], ".")[0])
 		}
@@ -115,19 +115,19 @@ func (s *scenario) check() error {
 
 func (s *step) check() error {
 	verbs := 0
-	for _, set := range []bool{s.Call != "", s.Ask != "", s.Answer != "", s.Net != "", s.Driver != "", s.Member != "", s.Cut != "", s.WaitMS != 0} {
+	for _, set := range []bool{s.Call != "", s.Ask != "", s.Await != "", s.Net != "", s.Driver != "", s.Member != "", s.Cut != "", s.WaitMS != 0} {
 		if set {
 			verbs++
 		}
 	}
 	if verbs != 1 {
-		return errors.New("a step has one of call, ask, answer, net, driver, member, cut and wait_ms")
+		return errors.New("a step has one of call, ask, await, net, driver, member, cut and wait_ms")
 	}
 	if s.Gives != nil && s.Fails != nil {
 		return errors.New("a call gives or fails, not both")
 	}
-	if s.Until && (s.Later != "" || s.Answer != "") {
-		return errors.New("until repeats a call, which cannot also be answered later")
+	if s.Until && (s.Later != "" || s.Await != "") {
+		return errors.New("until repeats a call, which cannot also be awaited later")
 	}
 	return nil
 }

@@ -14,17 +14,17 @@ import (
 	"tenure.dev/tests/launch"
 )
 
-// bug is a typical mistake of clients, as a change of the Python client, which needs no compiler.
-// The suite must detect it.
+// bug is a typical client mistake, expressed as a patch to the Python client, which needs no
+// compiler. The suite must detect it.
 type bug struct {
-	what, scenario string
-	file, from, to string
+	description, scenario string
+	file, from, to        string
 }
 
 var bugs = []bug{
 	{"a renewal counts from its response", "renewal-counts-from-its-sending",
 		"_core.py", "lease.renewed(sent, ", "lease.renewed(now(), "},
-	{"a change is sent again under a new id", "answer-lost",
+	{"a change is sent again under a new id", "response-lost",
 		"_core.py", "yield Ask(self.members[member] + path, content,",
 		"yield Ask(self.members[member] + path, json.dumps({**body, 'request': self.numbers.request().meta} if 'request' in body else body).encode(),"},
 	{"a lost session is renewed", "lost-stays-lost",
@@ -69,11 +69,11 @@ func selfcheck(o options, all []scenario, only *regexp.Regexp) (passed, failed i
 			defer mu.Unlock()
 			switch {
 			case sound != nil:
-				fmt.Printf("FAIL %s\nrepeat: -selfcheck -only '^%s$'\n  it fails without the bug, too: %v\n", b.what, b.scenario, sound)
+				fmt.Printf("FAIL %s\nrepeat: -selfcheck -only '^%s$'\n  it fails without the bug, too: %v\n", b.description, b.scenario, sound)
 			case broken == nil:
-				fmt.Printf("FAIL %s\nrepeat: -selfcheck -only '^%s$'\n  the bug is not noticed\n", b.what, b.scenario)
+				fmt.Printf("FAIL %s\nrepeat: -selfcheck -only '^%s$'\n  the bug is not noticed\n", b.description, b.scenario)
 			default:
-				fmt.Printf("found %s: %s, %v\n", b.what, b.scenario, strings.Split(broken.Error(), "\n")[0])
+				fmt.Printf("found %s: %s, %v\n", b.description, b.scenario, strings.Split(broken.Error(), "\n")[0])
 				passed++
 				return
 			}
@@ -95,7 +95,7 @@ func (b bug) plant(client, directory string) error {
 		return err
 	}
 	if strings.Count(string(text), b.from) != 1 {
-		return fmt.Errorf("%s must contain %q once: update the bug `%s`", b.file, b.from, b.what)
+		return fmt.Errorf("%s must contain %q once: update the bug `%s`", b.file, b.from, b.description)
 	}
 	return os.WriteFile(file, []byte(strings.Replace(string(text), b.from, b.to, 1)), 0o644)
 }

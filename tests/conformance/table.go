@@ -47,7 +47,7 @@ func compareTable(file, table string) error {
 	before, rest, begins := strings.Cut(string(text), tableBegins)
 	old, after, ends := strings.Cut(rest, tableEnds)
 	if !begins || !ends {
-		return fmt.Errorf("%s has no place for the table: it is between %q and %q", file, tableBegins, tableEnds)
+		return fmt.Errorf("%s has no markers for the table, which belongs between %q and %q", file, tableBegins, tableEnds)
 	}
 	if old == table {
 		return nil

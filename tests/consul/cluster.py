@@ -20,7 +20,7 @@ import launch
 from launch import TENURE, WAIT, environment, reserve_port
 
 
-class Answer:
+class Response:
     def __init__(self, connection):
         response = connection.getresponse()
         self.status, self.headers, self.body = response.status, response.headers, response.read()
@@ -57,7 +57,7 @@ def send(address, method, path, body=None, headers=None, timeout=WAIT):
 
 def request(address, method, path, body=None, headers=None, timeout=WAIT):
     with contextlib.closing(send(address, method, path, body, headers, timeout)) as connection:
-        return Answer(connection)
+        return Response(connection)
 
 
 class Member(launch.Member):
@@ -72,10 +72,10 @@ class Member(launch.Member):
         return self.address_of("--dns")
 
     def is_ready(self):
-        answer = self.get(f"/v1/health/node/{self.name}")
-        # With access control on, the list is refused.
-        return answer.status in (401, 403) or answer.status == 200 and any(
-            it["CheckID"] == "serfHealth" and it["Status"] == "passing" for it in answer.json
+        response = self.get(f"/v1/health/node/{self.name}")
+        # With access control on, the member refuses to list the nodes.
+        return response.status in (401, 403) or response.status == 200 and any(
+            it["CheckID"] == "serfHealth" and it["Status"] == "passing" for it in response.json
         )
 
     def leads(self):

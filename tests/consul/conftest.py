@@ -1,4 +1,5 @@
-"""What the tests of clients and applications share. With `--real`, they run on the real Consul."""
+"""Fixtures for the tests of clients and applications. With `--real`, the tests run on the real
+Consul."""
 
 import contextlib
 import os

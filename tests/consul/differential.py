@@ -6,9 +6,9 @@ Status, body and headers must be equal, except that:
 - If a read finds nothing, or reads sessions, its index only must not be 0 and must not go back.
 - An error sentence may continue after Consul's words, and may omit `raft apply failed: ` and Go's
   `time: invalid duration`. For 400, 404, 405 and 413, any sentence will do.
-- Where Consul answers 500 to a number or a duration that it cannot parse, Tenure may answer 400.
+- Where Consul returns 500 to a number or a duration that it cannot parse, Tenure may return 400.
 - A transaction with an unknown verb or without a key may get 400 instead of 409.
-- A transaction that only reads may answer without Consul's undocumented fields, such as `Backend`.
+- A transaction that only reads may respond without Consul's undocumented fields, such as `Backend`.
 
 Consul redirects paths with `//`, so only transactions use such keys here.
 TENURE and CONSUL are the paths of the binaries.
@@ -53,7 +53,7 @@ class Program:
         self.server, self.rng, self.base = server, random.Random(seed), f"s{seed}/"
         self.sessions, self.indexes, self.modified, self.holders = [], [0], {}, {}
         self.live, self.written = [], None
-        # Few keys, so that requests meet.
+        # Use few keys, so that requests conflict.
         self.names = self.rng.sample(NAMES, self.rng.randint(2, 5)) + self.rng.sample(ODD_NAMES, 1)
 
     def key(self):
@@ -192,32 +192,33 @@ class Program:
         ])
 
     def run(self, method, path, body):
-        """Sends the request. Returns the response, and its comparable form with the indexes apart."""
-        answer = request(self.server.http, method, path, body)
-        if path == "/v1/session/create" and answer.status == 200:
-            self.sessions.append(answer.json["ID"])
-            self.live.append(answer.json["ID"])
+        """Sends the request. Returns the response, and its comparable form with the indexes
+        separated out."""
+        response = request(self.server.http, method, path, body)
+        if path == "/v1/session/create" and response.status == 200:
+            self.sessions.append(response.json["ID"])
+            self.live.append(response.json["ID"])
         self.live = [it for it in self.live if path != f"/v1/session/destroy/{it}"]
-        text, indexes = answer.body.decode("latin-1"), []
+        text, indexes = response.body.decode("latin-1"), []
         for at, session in enumerate(self.sessions):
             text = text.replace(session, f"session-{at:03}")
-        # A refused transaction can name its own index. Tenure uses that number again.
+        # The error of a refused transaction can contain its own index, which Tenure later reuses.
         text = INDEX_IN_TEXT.sub("#", text)
-        kind = answer.headers.get("Content-Type", "").split(";")[0]
-        form = {"status": answer.status, **{name: answer.headers[name] for name in HEADERS}}
-        if answer.status in (200, 409):
-            form["X-Consul-LastContact"] = "X-Consul-LastContact" in answer.headers
+        kind = response.headers.get("Content-Type", "").split(";")[0]
+        form = {"status": response.status, **{name: response.headers[name] for name in HEADERS}}
+        if response.status in (200, 409):
+            form["X-Consul-LastContact"] = "X-Consul-LastContact" in response.headers
             form["Content-Type"] = kind
-        if answer.status == 200 and kind != "application/json":
-            form |= {name: answer.headers[name] for name in RAW_HEADERS}
-        if answer.status in (200, 409) and kind == "application/json":
+        if response.status == 200 and kind != "application/json":
+            form |= {name: response.headers[name] for name in RAW_HEADERS}
+        if response.status in (200, 409) and kind == "application/json":
             value = json.loads(text.encode("latin-1"))
             if path.startswith("/v1/session/") and isinstance(value, list):
                 value.sort(key=lambda it: it["ID"])
             form["body"] = self.without_indexes(value, indexes)
         else:
             form["body"] = text
-        return answer, form, indexes
+        return response, form, indexes
 
     def without_indexes(self, value, indexes):
         if isinstance(value, list):
@@ -270,13 +271,13 @@ def play(reference, tested, seed, monotonic):
         for step in range(STEPS):
             method, path, body = sent = ours.next()
             original, wanted, their_indexes = theirs.run(*theirs.next())
-            answer, got, our_indexes = ours.run(*sent)
-            history.append(f"  {step}: {method} {path} {body!r:.600} -> {answer!r:.200}")
+            response, got, our_indexes = ours.run(*sent)
+            history.append(f"  {step}: {method} {path} {body!r:.600} -> {response!r:.200}")
             tolerate(wanted, got)
             problem = "the responses differ" if wanted != got else None
             if method == "GET" and original.status in (200, 404) and not problem:
                 if "X-Consul-Index" in original.headers:
-                    index = int(answer.headers.get("X-Consul-Index", 0))
+                    index = int(response.headers.get("X-Consul-Index", 0))
                     if index < (newest.get(path, 1) if monotonic else 1):
                         problem = f"X-Consul-Index is {index}, after {newest.get(path)}"
                     newest[path] = index

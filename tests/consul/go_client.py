@@ -21,8 +21,8 @@ from pathlib import Path
 HERE = Path(__file__).resolve().parent
 GROUPS = "^TestAPI_(Client|KV|Lock|Semaphore|Session|Status|Snapshot|Event|Catalog|Health|Agent)"
 
-# Each test waits two seconds for its server, and most do not let others run meanwhile. So each gets
-# a process.
+# Each test waits two seconds for its server, and most are not marked as parallel, so each runs in
+# its own process.
 PROCESSES = 8
 # Each process claims a random block of ports, and gives up after ten tries. A block is as large as
 # the limit of open files, up to 1,500. With this limit there are 30 blocks instead of 15, and all

@@ -125,8 +125,8 @@ def a_migration_from_a_wrong_address_fails_and_names_it(_, cluster):
 def a_snapshot_of_consul_is_restored_into_tenure(consul, cluster):
     tenure = cluster.members[0]
     assert tenure.put("/v1/kv/not-in-the-snapshot").json
-    answer = tenure.put("/v1/snapshot", consul.get("/v1/snapshot").body)
-    assert answer.status == 200, answer
+    response = tenure.put("/v1/snapshot", consul.get("/v1/snapshot").body)
+    assert response.status == 200, response
     assert_same(keys, consul, tenure)
     assert_same(external_nodes, consul, tenure)
     assert_lock_is_free(tenure)
@@ -137,8 +137,8 @@ def a_snapshot_of_tenure_is_restored_into_consul(_, cluster):
     fill(tenure)
     with Consul() as other:
         consul = other.members[0]
-        answer = consul.put("/v1/snapshot", tenure.get("/v1/snapshot").body)
-        assert answer.status == 200, answer
+        response = consul.put("/v1/snapshot", tenure.get("/v1/snapshot").body)
+        assert response.status == 200, response
         assert_same(keys, tenure, consul)
         assert_same(external_nodes, tenure, consul)
         consul.start()

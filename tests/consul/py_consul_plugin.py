@@ -15,7 +15,8 @@ from cluster import Cluster, Consul
 from launch import reserve_port
 from results import pytest_runtest_makereport, pytest_unconfigure  # noqa: F401
 
-# Tests that are left out, and why. So are those without a server or with Consul's ACL policies.
+# Skipped tests, with the reasons. Tests that need no server or use Consul's ACL policies are
+# skipped too.
 LEFT_OUT = {
     "needs a server on port 8500": "test_agent_checks test_service_multi_check",
     "fails with Consul v1.16.3 too": "test_agent_metrics",
@@ -46,7 +47,8 @@ def pytest_collection_modifyitems(config, items):
 
 
 def real():
-    """Like the package's own server, it has a port for gRPC and one for other datacenters."""
+    """The real Consul. Like the package's own server, it has a gRPC port and a port for other
+    datacenters."""
     return Consul(config={"ports": {"grpc": reserve_port(), "serf_wan": reserve_port()}})
 
 

@@ -17,5 +17,5 @@ def deregister(server, id):
     succeed(server.put(f"/v1/agent/service/deregister/{id}"))
 
 
-def succeed(answer):
-    assert answer.status == 200, answer
+def succeed(response):
+    assert response.status == 200, response

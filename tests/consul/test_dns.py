@@ -53,7 +53,7 @@ def dig(lone):
 
 
 @pytest.mark.parametrize("transport", ["+notcp", "+tcp"])
-@pytest.mark.parametrize("question, answers", [
+@pytest.mark.parametrize("question, responses", [
     ("web.service.consul A", ["10.0.0.1", "10.0.1.2"]),
     ("WEB.Service.DC1.Consul A", ["10.0.0.1", "10.0.1.2"]),
     ("blue.web.service.consul A", ["10.0.0.1"]),
@@ -63,8 +63,8 @@ def dig(lone):
     ("_web._blue.service.consul SRV", ["1 1 80 one.node.dc1.consul."]),
     ("_web._tcp.service.consul SRV", ["1 1 80 0a000102.addr.dc1.consul.", "1 1 80 one.node.dc1.consul."]),
 ])
-def test_dig_finds_instances_that_are_not_critical(dig, transport, question, answers):
-    assert sorted(dig("+short", transport, *question.split()).splitlines()) == answers
+def test_dig_finds_instances_that_are_not_critical(dig, transport, question, responses):
+    assert sorted(dig("+short", transport, *question.split()).splitlines()) == responses
 
 
 def test_dig_gets_addresses_with_srv_records(dig):
@@ -82,8 +82,8 @@ def test_dig_gets_addresses_with_srv_records(dig):
     ("example.com A", "REFUSED"),
 ])
 def test_dig_gets_no_records_for_what_does_not_exist(dig, question, status):
-    answer = dig(*question.split())
-    assert f"status: {status}," in answer and "ANSWER: 0," in answer
+    response = dig(*question.split())
+    assert f"status: {status}," in response and "ANSWER: 0," in response
 
 
 @pytest.mark.parametrize("flag", ["+tcp", "+bufsize=8192"])
@@ -92,7 +92,7 @@ def test_dig_gets_all_of_many_instances(dig, flag):
 
 
 class Port(BaseHTTPRequestHandler):
-    """Answers with the port of its server."""
+    """Responds with the port of its server."""
 
     def do_GET(self):
         self.send_response(200)
@@ -114,7 +114,7 @@ def test_haproxy_follows_a_service_through_a_change_of_leader(three, spawn, tmp_
         until(lambda: {request(address, "GET", "/").text for _ in range(12)} == set(ports))
 
     member, address, config = three.followers()[0], f"127.0.0.1:{reserve_port()}", tmp_path / "config"
-    # That is more than the three records of a plain answer over UDP.
+    # Five instances exceed the three records of a plain DNS response over UDP.
     ports = [add() for _ in range(5)]
     config.write_text(HAPROXY.format(dns=member.dns, address=address))
     spawn("haproxy", "-db", "-f", config)

@@ -39,7 +39,7 @@ class Contenders:
                 self.lines.put(line.split())
 
     def fill(self):
-        """Waits until the limit is reached."""
+        """Waits until the number of holders reaches the limit."""
         while len(self.holders) < self.limit:
             name, event = self.lines.get(timeout=120)
             assert event == "held", f"{name} {event}"

@@ -26,7 +26,7 @@ from urllib.parse import quote
 
 import pytest
 
-from cluster import Answer, Cluster, Consul, request, send
+from cluster import Response, Cluster, Consul, request, send
 from launch import TENURE, WAIT, reserve_port, until
 
 SLOW = os.environ.get("SLOW") == "1"
@@ -54,7 +54,7 @@ def member(cluster):
 
 @pytest.fixture
 def web():
-    """A web server that answers with its `status`, and each time with another text."""
+    """A web server that responds with its `status`, and with a different body each time."""
 
     class Handler(http.server.BaseHTTPRequestHandler):
         def do_GET(self):
@@ -76,14 +76,14 @@ def web():
 
 def put(server, path, body=None, **options):
     """Sends a PUT that must succeed, and returns the response's JSON if it has any."""
-    answer = server.put(path, body, **options)
-    assert answer.status == 200, f"{path}: {answer}"
-    return answer.json if answer.body.strip() else None
+    response = server.put(path, body, **options)
+    assert response.status == 200, f"{path}: {response}"
+    return response.json if response.body.strip() else None
 
 
 def entry(server, key):
-    answer = server.get(f"/v1/kv/{key}")
-    return None if answer.status == 404 else answer.json[0]
+    response = server.get(f"/v1/kv/{key}")
+    return None if response.status == 404 else response.json[0]
 
 
 def holder(server, key):
@@ -148,30 +148,30 @@ class Wait:
         poll.register(self.connection.sock, select.POLLIN)
         return bool(poll.poll(0))
 
-    def answer(self):
+    def response(self):
         with contextlib.closing(self.connection):
-            return Answer(self.connection)
+            return Response(self.connection)
 
     def news(self):
-        answer = self.answer()
-        assert answer.status in (200, 404) and answer.index > self.index, answer
-        return answer
+        response = self.response()
+        assert response.status in (200, 404) and response.index > self.index, response
+        return response
 
     def assert_no_news(self):
         self.connection.sock.settimeout(self.seconds + WAIT)
-        assert self.answer().index == self.index
+        assert self.response().index == self.index
         assert since(self.started) >= self.seconds
 
 
 def let_pass(server, seconds):
-    """Returns when the server's own timers have advanced by this much."""
+    """Returns when the server's own timers have advanced by `seconds`."""
     Wait(server, "/v1/kv/never-written", seconds).assert_no_news()
 
 
 def assert_all_last(waits, seconds=0.5):
     for server in {it.server for it in waits}:
         let_pass(server, seconds)
-    assert [it.answer() for it in waits if it.ended()] == []
+    assert [it.response() for it in waits if it.ended()] == []
 
 
 def during_failover(cluster, follower, seconds):
@@ -187,7 +187,7 @@ def during_failover(cluster, follower, seconds):
 
 def assert_fails_in_time(wait):
     """Without the error, the wait would last for minutes."""
-    assert wait.answer().status == 500
+    assert wait.response().status == 500
     # Safety, not latency: after two TTLs and the lock delay, another client may have the lock.
     # The error needs less than half of that time.
     assert since(wait.started) < 2 * 10 + 15
@@ -225,7 +225,7 @@ def dig(server, name, kind=A, edns=None, tcp=False):
 
 
 class Reply:
-    """A DNS answer. A record's data is an address, (port, target), or the minimum of an SOA."""
+    """A DNS response. A record's data is an address, (port, target), or the minimum of an SOA."""
 
     def __init__(self, message):
         self.message, self.at = message, 0
@@ -233,9 +233,9 @@ class Reply:
         assert number == 7 and flags & 0x8000 and questions == 1
         self.code, self.truncated, self.name = flags & 15, bool(flags & 0x200), self.read_name()
         self.take(">HH")
-        self.answers, self.authority, extra = ([self.record() for _ in range(n)] for n in counts)
+        self.responses, self.authority, extra = ([self.record() for _ in range(n)] for n in counts)
         self.addresses = {it.name: it.data for it in extra if it.kind in (A, AAAA)}
-        self.data = sorted(it.data for it in self.answers)
+        self.data = sorted(it.data for it in self.responses)
 
     def take(self, shape):
         self.at += struct.calcsize(shape)
@@ -358,7 +358,7 @@ def test_one_setting_ends_every_wait_before_a_balancer_cuts_it(start):
     assert acquire(member, "state", mine)
     paths = "/v1/kv/state", "/v1/session/list", "/v1/health/service/web", "/v1/catalog/nodes"
     for wait in [Wait(member, path, seconds=600) for path in paths]:
-        assert wait.answer().index == wait.index
+        assert wait.response().index == wait.index
         assert since(wait.started) >= 1
     assert holder(member, "state") == mine
 
@@ -373,7 +373,7 @@ def test_status_names_a_node_that_leaks_sessions_and_one_request_ends_them(clust
         with contextlib.closing(http.client.HTTPConnection(member.http, timeout=WAIT)) as it:
             for _ in range(count // 8):
                 it.request("PUT", "/v1/session/create", b'{"Node":"leaky-node","NodeChecks":[]}')
-                assert Answer(it).json
+                assert Response(it).json
 
     with ThreadPoolExecutor(8) as pool:
         list(pool.map(leak, range(8)))
@@ -458,7 +458,7 @@ def test_a_member_that_stays_away_loses_only_its_sessions_without_ttl(start):
     away.kill()
     killed = time.monotonic()
     until(lambda: not lives(other, plain), seconds=2 * WAIT)
-    # Its 20 seconds count from its last sign of life, which was earlier.
+    # The 20 seconds count from the member's last sign of life, which was before the kill.
     assert since(killed) >= 5
     until(lambda: away.name not in instances(other, "consul"))
     assert lives(other, timed) and lives(other, foreign)
@@ -467,7 +467,7 @@ def test_a_member_that_stays_away_loses_only_its_sessions_without_ttl(start):
     until(lambda: instances(other, "consul") == ["n0", "n1", "n2"])
 
 
-# ---- News when there is news, and only then
+# ---- Blocking reads return on a change, and only then
 
 
 def test_a_wait_lasts_although_other_services_changed_before_it(member):
@@ -485,7 +485,7 @@ def test_a_wait_lasts_although_other_services_changed_before_it(member):
         wait.assert_no_news()
 
 
-def test_a_stale_answer_is_never_older_than_the_index_in_the_question(start):
+def test_a_stale_response_is_never_older_than_the_requested_index(start):
     cluster = start(3)
     leader, behind = cluster.leader(), cluster.followers()[0]
     for round in range(5):
@@ -494,8 +494,8 @@ def test_a_stale_answer_is_never_older_than_the_index_in_the_question(start):
             put(leader, "/v1/kv/a", f"{round}.{n}".encode())
         wait = Wait(behind, "/v1/kv/a?stale&raw", 0.001, leader.get("/v1/kv/a").index)
         behind.thaw()
-        answer = wait.answer()
-        assert (answer.body, answer.index) == (f"{round}.9".encode(), wait.index)
+        response = wait.response()
+        assert (response.body, response.index) == (f"{round}.9".encode(), wait.index)
 
 
 def test_a_check_whose_text_alone_changes_wakes_no_reader(member, web):
@@ -518,12 +518,12 @@ def test_one_address_may_wait_for_500_services_and_too_many_get_429(start):
     index = member.get("/v1/health/service/s0").index
     waits = [Wait(member, f"/v1/health/service/s{n}", index=index) for n in range(501)]
     (refused,) = until(lambda: [it for it in waits if it.ended()])
-    answer = refused.answer()
-    assert answer.status == 429 and len(answer.text.split()) > 3
+    response = refused.response()
+    assert response.status == 429 and len(response.text.split()) > 3
     waits.remove(refused)
     until(lambda: member.metric("watch_streams") == 500)
     assert not any(it.ended() for it in waits)
-    # Clients that hang up make room.
+    # Clients that disconnect free their slots.
     for wait in waits:
         wait.connection.close()
     until(lambda: member.get(f"/v1/health/service/s0?index={index}&wait=10ms").status == 200)
@@ -554,7 +554,7 @@ def test_the_index_is_never_0_and_never_goes_back(member):
         last = now
 
 
-def test_a_wait_ends_when_its_own_answer_changes_and_for_nothing_else(member):
+def test_a_wait_ends_only_when_its_own_result_changes(member):
     for key in "a", "tree/a", "tree/b":
         put(member, f"/v1/kv/{key}", b"1")
     paths = "/v1/kv/a", "/v1/kv/missing", "/v1/kv/tree/?recurse", "/v1/kv/tree/?keys"
@@ -618,19 +618,19 @@ def test_reads_are_linearizable_and_stale_reads_report_their_age(start):
         put(leader, "/v1/kv/a", b"%d" % n)
         with contextlib.closing(send(reader.http, "GET", "/v1/kv/a?raw")) as connection:
             reader.thaw()
-            assert Answer(connection).body == b"%d" % n
+            assert Response(connection).body == b"%d" % n
     leader.kill()
     third.kill()
 
     def age():
-        answer = reader.get("/v1/kv/a?raw&stale")
-        assert answer.body == b"4"
-        return int(answer.headers["X-Consul-LastContact"])
+        response = reader.get("/v1/kv/a?raw&stale")
+        assert response.body == b"4"
+        return int(response.headers["X-Consul-LastContact"])
 
     until(lambda: age() >= 1000)
 
 
-# ---- What runs is found, what is gone is not
+# ---- Discovery finds running instances, and only those
 
 
 def test_machines_that_disappear_leave_all_lists_and_do_not_come_back(cluster, member):
@@ -706,7 +706,7 @@ def test_after_a_restart_of_all_members_each_check_has_its_whole_ttl(start):
     assert status(member, "long") == "passing"
 
 
-def test_an_agent_that_knows_nothing_yet_answers_with_an_error(start):
+def test_an_agent_without_state_responds_with_an_error(start):
     cluster = start(stable=True)
     member = cluster[0]
     external(member, "web-1", "web")
@@ -751,7 +751,7 @@ def test_an_agent_serves_the_same_api_and_dns_for_its_own_node(cluster, member):
         assert dig(agent, "web.service.consul", tcp=tcp).data == ["10.1.2.3"]
 
 
-def test_an_http_check_follows_the_status_of_the_answer(member, web):
+def test_an_http_check_follows_the_response_status(member, web):
     register(member, "web", Check={**web.check, "Header": {"X-Probe": ["yes"]}})
     for web.status, wanted in (200, "passing"), (429, "warning"), (503, "critical"):
         until(lambda: web.probes and status(member, "service:web") == wanted)
@@ -783,7 +783,7 @@ def test_a_service_that_stays_critical_is_removed_if_it_asked_for_that(member):
     until(lambda: status(member, "service:web") == "critical")
     assert since(started) >= 1
     if SLOW:
-        # Consul's shortest time for this is a minute.
+        # Consul's minimum delay for removing a critical service is one minute.
         started = time.monotonic()
         register(member, "job", Check={"TTL": "1s", "DeregisterCriticalServiceAfter": "1m"})
         until(lambda: not instances(member, "job"), seconds=180)
@@ -830,8 +830,8 @@ def test_filter_expressions_select_instances(member):
     assert {it: "".join(instances(member, "web", f"filter={quote(it)}")) for it in wanted} == wanted
     assert instances(member, "web", "tag=blue&tag=v1") == ["a"]
     for bad in "Service.Port ==", "(Node.Node == a", "Unknown == 1", "(" * 5000:
-        answer = member.get(f"/v1/health/service/web?filter={quote(bad, safe='(')}")
-        assert answer.status == 400 and answer.text, bad
+        response = member.get(f"/v1/health/service/web?filter={quote(bad, safe='(')}")
+        assert response.status == 400 and response.text, bad
 
 
 def test_an_instance_of_tenure_service_is_in_the_catalog_and_in_dns(cluster, member):
@@ -883,7 +883,7 @@ def test_dns_knows_every_form_of_name(member):
     for tcp in False, True:
         assert {it: dig(member, *it, tcp=tcp).data for it in wanted} == wanted
     reply = dig(member, "Web.service.consul", SRV)
-    assert reply.name == "Web.service.consul." and {it.ttl for it in reply.answers} == {0}
+    assert reply.name == "Web.service.consul." and {it.ttl for it in reply.responses} == {0}
     assert reply.addresses == {first[1]: "10.0.0.1", second[1]: "10.0.0.3"}
 
 
@@ -891,10 +891,10 @@ def test_aaaa_for_a_service_with_ipv4_only_is_no_error(member):
     external(member, "a", "web")
     for name in "web.service.consul", "a.node.consul":
         reply = dig(member, name, AAAA)
-        assert (reply.code, reply.answers) == (0, [])
+        assert (reply.code, reply.responses) == (0, [])
 
 
-def test_no_negative_answer_may_be_cached(member):
+def test_no_negative_response_may_be_cached(member):
     external(member, "a", "db")
     for name, kind, code in [
         ("web.service", A, NXDOMAIN), ("red.db.service", SRV, NXDOMAIN), ("x.node", A, NXDOMAIN),
@@ -910,21 +910,21 @@ def test_srv_without_edns_has_records_first_and_says_that_it_is_truncated(member
     for n in range(9):
         external(member, f"{n}{'x' * 60}", "web", f"10.0.0.{n + 1}")
     reply = dig(member, "web.service.consul", SRV)
-    assert len(reply.message) <= 512 and reply.truncated and len(reply.answers) >= 3
+    assert len(reply.message) <= 512 and reply.truncated and len(reply.responses) >= 3
     reply = dig(member, "web.service.consul", SRV, tcp=True)
-    assert (len(reply.answers), len(reply.addresses), reply.truncated) == (9, 9, False)
+    assert (len(reply.responses), len(reply.addresses), reply.truncated) == (9, 9, False)
 
 
-def test_haproxy_gets_all_30_instances_in_each_answer(member):
+def test_haproxy_gets_all_30_instances_in_each_response(member):
     for n in range(30):
         external(member, f"web-{n}", "web", f"10.0.0.{n + 1}")
     replies = [dig(member, "_web._tcp.service.consul", SRV, edns=8192) for _ in range(10)]
     for reply in replies:
-        assert (len(reply.answers), len(reply.addresses), reply.truncated) == (30, 30, False)
-    assert len({tuple(it.answers) for it in replies}) > 1, "the responses are not shuffled"
+        assert (len(reply.responses), len(reply.addresses), reply.truncated) == (30, 30, False)
+    assert len({tuple(it.responses) for it in replies}) > 1, "the responses are not shuffled"
 
 
-def test_dns_answers_with_records_while_the_leader_dies(start):
+def test_dns_returns_records_while_the_leader_dies(start):
     cluster = start(3)
     leader, follower = cluster.leader(), cluster.followers()[0]
     register(leader, "web", Address="10.0.0.1")
@@ -937,13 +937,13 @@ def test_dns_refuses_other_domains_and_survives_garbage(member):
     external(member, "a", "web")
     assert dig(member, "example.org").code == dig(member, "notconsul").code == REFUSED
     good, rng = question("web.service.consul", A), random.Random(1)
-    # The last two are a name that points at itself, and a response instead of a question.
+    # The last two messages are a name that points at itself, and a response instead of a query.
     unreadable = [good[:n] for n in range(len(good) - 4)]
     unreadable += [good[:12] + b"\xc0\x0c\0\1\0\1", good[:2] + b"\x81" + good[3:]]
     with connect(member.dns, socket.SOCK_DGRAM) as it:
         for message in unreadable:
             it.send(message)
-        # Questions with other ids mark the end. Two, because the responses are not in order.
+        # Queries with other ids mark the end. Two are needed, because responses are not in order.
         for marker in b"m1", b"m2":
             it.send(marker + good[2:])
             while (reply := it.recv(65535))[:2] != marker:
@@ -985,17 +985,17 @@ def test_a_transaction_takes_a_value_as_large_as_a_put_does(member):
 def test_a_transaction_is_one_commit(member):
     wait = Wait(member, "/v1/kv/?recurse")
     put(member, "/v1/txn", [operation("set", f"k{n}") for n in range(128)])
-    answer = wait.news()
-    assert [it["ModifyIndex"] for it in answer.json] == [answer.index] * 128
+    response = wait.news()
+    assert [it["ModifyIndex"] for it in response.json] == [response.index] * 128
 
 
 def test_a_refused_transaction_names_every_failed_operation_and_changes_nothing(member):
-    answer = member.put("/v1/txn", [
+    response = member.put("/v1/txn", [
         operation("set", "a"), operation("get", "missing"), operation("set", "b"),
         operation("cas", "c", Index=99), operation("lock", "d", Session=NO_SESSION),
     ])
-    assert answer.status == 409
-    assert [it["OpIndex"] for it in json.loads(answer.body)["Errors"]] == [1, 3, 4]
+    assert response.status == 409
+    assert [it["OpIndex"] for it in json.loads(response.body)["Errors"]] == [1, 3, 4]
     assert member.get("/v1/kv/?keys").json == []
 
 
@@ -1056,13 +1056,13 @@ def test_bad_input_gets_consuls_status_and_a_sentence_and_changes_nothing(member
     state = "kv/?recurse", "session/list", "catalog/services", "health/state/any"
     before, wrong = [member.get(f"/v1/{path}").body for path in state], []
     for wanted, method, path, body in cases:
-        answer = request(member.http, method, path, body)
-        if answer.status != wanted or " " not in answer.text:
-            wrong.append(f"{method} {path} {body!r:.100}: {answer}, not {wanted}")
-        assert answer.status != 405 or "PUT" in answer.headers["Allow"]
+        response = request(member.http, method, path, body)
+        if response.status != wanted or " " not in response.text:
+            wrong.append(f"{method} {path} {body!r:.100}: {response}, not {wanted}")
+        assert response.status != 405 or "PUT" in response.headers["Allow"]
     assert not wrong, "\n".join(wrong)
-    answer = member.put(service, {"Name": "x", "Checks": [{"TTL": "1m"}] * 1000})
-    assert answer.status in (400, 500) and "too many checks" in answer.text, answer
+    response = member.put(service, {"Name": "x", "Checks": [{"TTL": "1m"}] * 1000})
+    assert response.status in (400, 500) and "too many checks" in response.text, response
     assert [member.get(f"/v1/{path}").body for path in state] == before
 
 
@@ -1080,7 +1080,7 @@ def test_a_body_has_a_limit_even_without_a_length(member):
     assert entry(member, "a") is None
 
 
-def test_without_a_leader_the_answer_is_500(start):
+def test_without_a_leader_the_status_is_500(start):
     cluster = start(3, election_timeout="3s")
     alone = cluster.followers()[0]
     for other in cluster.members:
@@ -1089,8 +1089,8 @@ def test_without_a_leader_the_answer_is_500(start):
     until(lambda: alone.get("/v1/status/leader").json == "")
     requests = ("GET", "/v1/kv/a"), ("PUT", "/v1/kv/a"), ("PUT", f"/v1/session/renew/{NO_SESSION}")
     for connection in [send(alone.http, *it) for it in requests]:
-        answer = Answer(connection)
-        assert answer.status == 500 and "leader" in answer.text, answer
+        response = Response(connection)
+        assert response.status == 500 and "leader" in response.text, response
 
 
 def test_with_a_full_disk_writes_get_500_and_reads_work(member):
@@ -1100,12 +1100,12 @@ def test_with_a_full_disk_writes_get_500_and_reads_work(member):
     member.start(wait=False)
     until(lambda: member.get("/v1/kv/a?raw").body == b"1")
     until(lambda: member.put("/v1/kv/probe", os.urandom(8)).status != 200)
-    answer = member.put("/v1/kv/a", b"2")
-    assert answer.status == 500 and "disk" in answer.text, answer
+    response = member.put("/v1/kv/a", b"2")
+    assert response.status == 500 and "disk" in response.text, response
     assert member.get("/v1/kv/a?raw").body == b"1"
 
 
-# ---- Access and moving in
+# ---- Access control and migration
 
 
 def test_tokens_are_those_of_tenures_users(start):
@@ -1145,8 +1145,8 @@ def test_tokens_are_those_of_tenures_users(start):
         assert member.put("/v1/txn", [operation(verb, "secret")], headers=ann).status in (403, 409)
     # A list may be refused or filtered, but it must not show what the user may not read.
     for path in "kv/?recurse", "kv/?keys", "health/service/vault", "catalog/node/vault-1":
-        answer = member.get(f"/v1/{path}", headers=ann)
-        assert answer.status == 403 or not {"secret", "vault"} & set(answer.text.split('"')), path
+        response = member.get(f"/v1/{path}", headers=ann)
+        assert response.status == 403 or not {"secret", "vault"} & set(response.text.split('"')), path
     root = {"X-Consul-Token": "root:long-password"}
     assert member.get("/v1/kv/secret?raw", headers=root).body == b"hidden"
 

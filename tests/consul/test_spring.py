@@ -10,7 +10,7 @@ from pathlib import Path
 from cluster import request
 from launch import reserve_port, until
 
-# Java starts faster and uses less of the processors this way.
+# JVM flags for faster startup and lower CPU use.
 LIGHT = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx300m"]
 
 
@@ -26,8 +26,8 @@ def test_instances_register_are_found_and_leave(three, spawn, tmp_path):
         )
 
     def found(port):
-        answer = request(f"127.0.0.1:{port}", "GET", "/instances")
-        return answer.status == 200 and answer.json
+        response = request(f"127.0.0.1:{port}", "GET", "/instances")
+        return response.status == 200 and response.json
 
     def registered():
         return [it["ServicePort"] for it in member.get("/v1/catalog/service/shop").json]

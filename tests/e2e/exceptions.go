@@ -4,10 +4,10 @@ import "regexp"
 
 // exceptions lists the tests that may fail, and why. COMPAT.md has the same list.
 var exceptions = []struct {
-	name *regexp.Regexp
-	why  string
+	name   *regexp.Regexp
+	reason string
 }{
-	// A part that fails late ends the whole test.
+	// A subtest that fails late ends the whole test.
 	{regexp.MustCompile(`^TestAuthority(/|$)`), "it reads the debug output of Go's HTTP/2 library"},
 	{regexp.MustCompile(`^TestAlarm$`), "it disarms an alarm that ends automatically here, as soon as there is space"},
 	{regexp.MustCompile(`^TestAuthAlarm$`), "it raises an alarm, which only members can do here"},
@@ -17,7 +17,7 @@ var exceptions = []struct {
 func excuse(name string) string {
 	for _, exception := range exceptions {
 		if exception.name.MatchString(name) {
-			return exception.why
+			return exception.reason
 		}
 	}
 	return ""

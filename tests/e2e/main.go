@@ -37,7 +37,7 @@ var sample = []string{
 
 type settings struct {
 	binary, directory, bins string
-	minimal              bool
+	minimal                 bool
 }
 
 type outcome struct {
@@ -119,7 +119,7 @@ func run(etcd, tools, only, keep string, isSample, minimal bool, jobs int) (int,
 	for _, o := range outcomes {
 		excused := 0
 		for _, name := range o.failed {
-			if why := excuse(name); why != "" {
+			if reason := excuse(name); reason != "" {
 				excused++
 				continue
 			}
@@ -127,8 +127,8 @@ func run(etcd, tools, only, keep string, isSample, minimal bool, jobs int) (int,
 			fmt.Printf("FAIL %s\nrepeat: -only '^%s$'\n  log: %s\n", name, o.name, o.log)
 		}
 		for _, name := range o.passed {
-			if why := excuse(name); why != "" {
-				fmt.Printf("note: %s passes: remove it from the exceptions (%s)\n", name, why)
+			if reason := excuse(name); reason != "" {
+				fmt.Printf("note: %s passes: remove it from the exceptions (%s)\n", name, reason)
 			}
 		}
 		passed += len(o.passed)
@@ -194,7 +194,7 @@ func prepare(scratch, etcd, tools string, minimal bool) (settings, error) {
 			return s, err
 		}
 	}
-	// The tests only pass on the variables of etcd.
+	// The tests only pass etcd's environment variables on, so the script contains the secret.
 	script := fmt.Sprintf(starter, os.Getenv("TENURE_CLUSTER_SECRET"), program)
 	return s, os.WriteFile(filepath.Join(s.bins, "etcd"), []byte(script), 0o755)
 }

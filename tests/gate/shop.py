@@ -1,7 +1,7 @@
 """A small, ordinary Django shop, which does not know about the gate.
 
-Run it in this directory with `gunicorn --bind 127.0.0.1:PORT shop:application`. TLS ends in front of
-it, so it trusts `X-Forwarded-Proto`. Its forms have Django's CSRF tokens.
+Run it in this directory with `gunicorn --bind 127.0.0.1:PORT shop:application`. A proxy
+terminates TLS for it, so it trusts `X-Forwarded-Proto`. Its forms have Django's CSRF tokens.
 """
 
 import itertools

@@ -33,8 +33,8 @@ import (
 // Timeout is the limit of every wait. It only ends a test that hangs.
 const Timeout = time.Minute
 
-// Limit returns a promised latency if TENURE_TIME_LIMITS=1 says that the machine is idle enough
-// to keep it. Otherwise it returns Timeout.
+// Limit returns the promised latency if TENURE_TIME_LIMITS=1 declares the machine idle enough to
+// meet it. Otherwise it returns Timeout.
 func Limit(promised time.Duration) time.Duration {
 	if os.Getenv("TENURE_TIME_LIMITS") == "1" {
 		return promised
@@ -84,7 +84,7 @@ type Member struct {
 	Command, Name, Dir, IP string
 	// Port 0 is chosen anew at each start. Reserve one if clients keep the address after a kill.
 	Port, Peer int
-	Advertised int          // the peer port that the others use, if it is not Peer
+	Advertised int          // the peer port that other members dial, if it is not Peer
 	Cluster    Cluster      // the members of {cluster}
 	TLS        *tls.Config  // for requests to the member, if it requires TLS
 	Log        io.Writer    // gets a copy of the output, if it is set
@@ -93,11 +93,11 @@ type Member struct {
 	mu      sync.Mutex
 	process *os.Process
 	done    chan struct{}
-	output  []byte // since the last start
+	output  []byte // the log since the last start
 	addr    string
 	starts  int
 	frozen  bool
-	stopped bool // by Kill or Terminate
+	stopped bool // stopped by Kill or Terminate
 }
 
 // New describes a cluster without starting it. A lone member keeps its data in dir, and each of

@@ -73,13 +73,13 @@ def far():
 
 @pytest.fixture(scope="session")
 def vanished():
-    """A member whose browsers were cut off, and when that happened: see vanish.py."""
+    """A member whose browsers lost their network, and the time when they did: see vanish.py."""
     with reachable() as member, cut_off(member) as when:
         yield member, when
 
 
 @pytest.fixture
-def front():
+def start_proxy():
     """Starts proxies, see proxy.py. Request it before `browser`, so that the proxies end last."""
     with contextlib.ExitStack() as proxies:
         yield lambda *words, **more: proxies.enter_context(Proxy(*words, **more))
@@ -125,22 +125,24 @@ class Browser:
         self.contexts.append(context)
         return context
 
-    def open(self, url, place="", context=None):
-        """Opens a page at a place, such as `locks?kind=lock&name=a`, and waits until it has loaded."""
+    def open(self, url, fragment="", context=None):
+        """Opens a page at a URL fragment, such as `locks?kind=lock&name=a`, and waits until it
+        has loaded."""
         context = context or (self.contexts[0] if self.contexts else self.context())
         page = context.new_page()
-        page.goto(f"{url}#{place}")
+        page.goto(f"{url}#{fragment}")
         page.locator("#list > div > div, #open > div > div").locator("visible=true").first.wait_for()
         return page
 
-    def at(self, url, place="now"):
-        """Goes to a place in the page that this browser already has of the member. Faster than a new page."""
+    def at(self, url, fragment="now"):
+        """Navigates this browser's existing page for the member to a fragment. Faster than a new
+        page."""
         if url not in self.pages:
-            self.pages[url] = self.open(url, place)
+            self.pages[url] = self.open(url, fragment)
         page = self.pages[url]
         if page.locator("dialog").count():
             page.reload()  # An earlier test failed while a dialog was open.
-        page.goto(f"{url}#{place}")
+        page.goto(f"{url}#{fragment}")
         page.evaluate("document.activeElement.blur()")
         return page
 
@@ -179,7 +181,8 @@ def person(visitor):
     visitor.errors.clear()
     yield visitor
     for page in visitor.pages.values():
-        # Leave the details: the thing may be gone before the next test, which would log an error.
+        # Close the details: the object may be deleted before the next test, which would log an
+        # error.
         page.evaluate("location.hash = 'services'")
     visitor.check()
 
@@ -199,18 +202,18 @@ def serve_index(route):
     """Serves the page with the content security policy that the server would send."""
     # Only the browser resolves the other names of this machine.
     host = route.request.url.split("/")[2]
-    answer = route.fetch(
+    response = route.fetch(
         url=route.request.url.replace(host, f"127.0.0.1:{host.rsplit(':')[-1]}", 1),
         headers={**route.request.headers, "host": host},
     )
-    if answer.status != 200:
-        return route.fulfill(response=answer)
-    build = re.search(r"ui/(\w+)/main.js", answer.text())[1]
+    if response.status != 200:
+        return route.fulfill(response=response)
+    build = re.search(r"ui/(\w+)/main.js", response.text())[1]
     text = pathlib.Path(FILES, "index.html").read_text().replace("BUILD", build)
     script = text.split('<script type="module">')[1].split("</script>")[0]
     digest = base64.b64encode(hashlib.sha256(script.encode()).digest()).decode()
-    policy = re.sub(r"sha256-[^']+", f"sha256-{digest}", answer.headers["content-security-policy"])
-    route.fulfill(response=answer, body=text, headers={**answer.headers, "content-security-policy": policy})
+    policy = re.sub(r"sha256-[^']+", f"sha256-{digest}", response.headers["content-security-policy"])
+    route.fulfill(response=response, body=text, headers={**response.headers, "content-security-policy": policy})
 
 
 @pytest.fixture(scope="session")

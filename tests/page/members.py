@@ -14,7 +14,7 @@ from launch import UNREACHABLE, WAIT, until
 HOUR = 3_600_000
 
 
-class Refused(Exception):
+class ApiError(Exception):
     """A call was refused; `problem` is the response."""
 
     def __init__(self, problem):
@@ -27,7 +27,7 @@ class Calls:
     """Calls to a member or a cluster, which define `send`."""
 
     def call(self, call, **message):
-        """`call("locks:acquire", name="a", session=7)` returns the response, or raises `Refused`."""
+        """`call("locks:acquire", name="a", session=7)` returns the response, or raises `ApiError`."""
         return self.send("POST", f"/v1/{call}", message)
 
     def get(self, path, **fields):
@@ -77,10 +77,10 @@ class Member(launch.Member, Calls):
             if self.token:
                 headers["authorization"] = f"Bearer {self.token}"
             connection.request(verb, path, body, headers)
-            answer = connection.getresponse()
-            text = answer.read()
-            if answer.status >= 400:
-                raise Refused(json.loads(text))
+            response = connection.getresponse()
+            text = response.read()
+            if response.status >= 400:
+                raise ApiError(json.loads(text))
             return json.loads(text)
         finally:
             connection.close()
@@ -119,8 +119,8 @@ class Cluster(launch.Cluster, Calls):
             while not self.over.wait(every):
                 try:
                     work()
-                except (Refused, *UNREACHABLE):
-                    pass  # A member is down, or a test has changed something that this needs.
+                except (ApiError, *UNREACHABLE):
+                    pass  # A member is down, or a test has changed something that the background work needs.
 
         thread = threading.Thread(target=loop, daemon=True)
         thread.start()

@@ -1,4 +1,4 @@
-"""Runs nginx in front of members."""
+"""Runs nginx as a reverse proxy for members."""
 
 import pathlib
 import socket
@@ -53,9 +53,9 @@ class Proxy:
         user = "user root;" if directory.owner() == "root" else ""
         (directory / "conf").write_text(CONFIG.format(directory=directory, servers=servers, user=user))
         self.process = subprocess.Popen(["nginx", "-p", directory, "-c", directory / "conf"], stderr=subprocess.DEVNULL)
-        until(self.answers, f"nginx to listen; see {directory}/errors")
+        until(self.is_listening, f"nginx to listen; see {directory}/errors")
 
-    def answers(self):
+    def is_listening(self):
         assert self.process.poll() is None, pathlib.Path(self.directory.name, "errors").read_text()
         with socket.socket() as one:
             return one.connect_ex(("127.0.0.1", self.port)) == 0

@@ -7,8 +7,8 @@ import pytest
 from playwright.sync_api import expect
 
 from launch import until
-from members import HOUR, Member, Refused
-from test_actions import thing
+from members import HOUR, Member, ApiError
+from test_actions import details_url
 from test_views import found_by_axe
 
 ROOT, ANN, BOB = ("root", "root's pass"), ("ann", "ann's pass"), ("bob", "bob's pass")
@@ -55,19 +55,19 @@ def enter(page, user, password):
     page.keyboard.press("Enter")
 
 
-def opened(browser, url, place="", who=ANN, context=None):
+def opened(browser, url, fragment="", credentials=ANN, context=None):
     """Opens a page and logs in."""
     page = (context or browser.context()).new_page()
-    page.goto(f"{url}#{place}")
-    enter(page, *who)
+    page.goto(f"{url}#{fragment}")
+    enter(page, *credentials)
     expect(page.locator("#login")).to_have_count(0)
     page.locator("#list > div > div").locator("visible=true").first.wait_for()
     return page
 
 
-def test_the_place_that_was_asked_for_opens(guarded, browser, shot):
+def test_the_requested_view_opens_after_login(guarded, browser, shot):
     page = browser.context().new_page()
-    page.goto(f"{guarded.url}#{thing('locks', 'lock', 'shop/order')}")
+    page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'shop/order')}")
     expect(page.get_by_role("dialog")).to_contain_text("Log in")
     shot(page, "login")
     assert found_by_axe(page) == []
@@ -87,12 +87,12 @@ def test_a_login_that_is_refused_says_why(guarded, browser):
     page = browser.context().new_page()
     page.goto(f"{guarded.url}#locks")
     enter(page, ANN[0], "wrong")
-    answer = page.get_by_role("dialog").get_by_role("alert")
-    expect(answer).to_have_text("The name or the password is wrong.")
+    alert = page.get_by_role("dialog").get_by_role("alert")
+    expect(alert).to_have_text("The name or the password is wrong.")
     busy = '{"code": "RATE_LIMITED", "title": "Too many requests", "detail": "later", "retry_after_ms": "1000"}'
     page.route("**/access:login", lambda route: route.fulfill(status=429, headers={"retry-after": "1"}, body=busy))
     enter(page, *ANN)
-    expect(answer).to_have_text("Too many logins at the same time. Try again in 1 s.")
+    expect(alert).to_have_text("Too many logins at the same time. Try again in 1 s.")
     page.unroute("**/access:login")
     button = page.get_by_role("dialog").get_by_role("button")
     expect(button).to_be_enabled()
@@ -107,7 +107,7 @@ def takes(member, token):
     own, member.token = member.token, token
     try:
         return member.get("access")["user"]
-    except Refused:
+    except ApiError:
         return False
     finally:
         member.token = own
@@ -136,7 +136,7 @@ def test_all_tabs_share_a_login_and_let_go_of_it(guarded, browser):
 
 def test_a_login_that_ends_loses_nothing_that_was_typed(guarded, browser):
     browser.expects("401")
-    page = opened(browser, guarded.url, thing("data", "key", "shop/key"))
+    page = opened(browser, guarded.url, details_url("data", "key", "shop/key"))
     page.get_by_role("button", name="Edit").click()
     page.locator("#field-text").fill("typed before")
     guarded.call("users:set-password", name=ANN[0], password="another pass")
@@ -153,10 +153,10 @@ def test_a_login_that_ends_loses_nothing_that_was_typed(guarded, browser):
 def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
     browser.expects("403")
     page = opened(browser, guarded.url, "locks?prefix=bank/")
-    shown = page.locator("#list")
-    expect(shown).to_contain_text("Your roles do not let you see locks that begin with bank/. Ask an administrator")
-    expect(shown).to_contain_text(re.compile(r"tenure role grant ROLE read locks --endpoints \S+ --prefix bank/"))
-    for place, text, nothing in (
+    listing = page.locator("#list")
+    expect(listing).to_contain_text("Your roles do not let you see locks that begin with bank/. Ask an administrator")
+    expect(listing).to_contain_text(re.compile(r"tenure role grant ROLE read locks --endpoints \S+ --prefix bank/"))
+    for fragment, text, nothing in (
         ("locks", "only some locks: all that begin with shop/", "No lock is held"),
         ("work", "do not let you see queues", "No queue yet"),
         ("data", "shop/key", "Your roles"),
@@ -167,17 +167,17 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
         ("now", "No problems found in what you may see.", "This cluster is empty"),
         ("cluster?part=users", "You are ann, with the role shop", "No users yet"),
     ):
-        page.goto(f"{guarded.url}#{place}")
-        expect(shown).to_contain_text(text)
-        expect(shown).not_to_contain_text(nothing)
-        shot(page, f"hidden-{place.replace('?', '-')}")
-    page.goto(f"{guarded.url}#{thing('locks', 'lock', 'bank/transfer')}")
+        page.goto(f"{guarded.url}#{fragment}")
+        expect(listing).to_contain_text(text)
+        expect(listing).not_to_contain_text(nothing)
+        shot(page, f"hidden-{fragment.replace('?', '-')}")
+    page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'bank/transfer')}")
     expect(page.locator("#open")).to_contain_text("user `ann` may not read locks: `bank/transfer`")
     expect(page.locator("#open")).to_contain_text("--name bank/transfer")
     page.locator("#search").fill("transfer")
     expect(page.locator("#found")).to_contain_text("No name that you may see contains this.")
     page.keyboard.press("Escape")
-    page.goto(f"{guarded.url}#{thing('locks', 'lock', 'shop/order')}")
+    page.goto(f"{guarded.url}#{details_url('locks', 'lock', 'shop/order')}")
     button = page.get_by_role("button", name="Force release")
     expect(button).to_have_attribute("aria-disabled", "true")
     button.click(force=True)
@@ -185,7 +185,7 @@ def test_what_may_not_be_seen_is_not_empty(guarded, browser, shot):
     assert found_by_axe(page) == []
 
 
-def test_who_may_see_nothing_is_not_told_that_all_is_well(guarded, browser):
+def test_a_user_without_permissions_does_not_see_all_is_well(guarded, browser):
     guarded.call("users:add", name="new", password="new", roles=[])
     page = opened(browser, guarded.url, "now", ("new", "new"))
     expect(page.locator("#headline")).to_have_text("Your roles do not let you see possible problems.")
@@ -224,17 +224,17 @@ def test_a_team_is_in_its_own_namespace(guarded, browser):
 @pytest.mark.parametrize(
     "look", [{"color_scheme": "dark"}, {"viewport": {"width": 390, "height": 844}, "is_mobile": True}]
 )
-def test_the_login_is_for_everybody(look, guarded, browser, shot):
-    page = browser.context(**look).new_page()
+def test_the_login_is_accessible(appearance, guarded, browser, shot):
+    page = browser.context(**appearance).new_page()
     page.goto(guarded.url)
     expect(page.locator("#login")).to_be_visible()
-    shot(page, f"login-{next(iter(look))}")
+    shot(page, f"login-{next(iter(appearance))}")
     assert found_by_axe(page) == []
     fields = page.locator("#login input").evaluate_all("all => all.map(one => [one.autocomplete, one.type])")
     assert fields == [["username", "text"], ["current-password", "password"]]
     enter(page, *ANN)
     expect(page.locator("#headline")).to_be_visible()
-    shot(page, f"in-{next(iter(look))}")
+    shot(page, f"in-{next(iter(appearance))}")
     assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
 
 
@@ -284,8 +284,8 @@ def test_users_are_switched_on_with_the_page(member, browser, shot):
     browser.expects("401")
     browser.expects("404")  # The badges may still check the namespace that was just deleted.
     page = browser.open(member.url, "cluster?part=users")
-    shown = page.locator("#list")
-    expect(shown).to_contain_text("Access control is off")
+    listing = page.locator("#list")
+    expect(listing).to_contain_text("Access control is off")
     line = ask(page, "Add user", password=ROOT[1])
     assert "tenure user add --role root root" in line
     expect(page.locator("#users")).to_contain_text("root")
@@ -310,15 +310,15 @@ def test_users_are_switched_on_with_the_page(member, browser, shot):
     page.locator("dialog button[type=submit]").click()
     expect(page.locator("#login")).to_be_visible()
     enter(page, *ROOT)
-    expect(shown).to_contain_text("Access control is on.")
+    expect(listing).to_contain_text("Access control is on.")
     expect(page.locator("#open")).to_contain_text("This user has the role shop")
-    # Another user turns it off while the login dialog is open.
+    # Another user disables access control while the login dialog is open.
     member.log_in(*ROOT)
     page.get_by_role("button", name="Log out").click()
     expect(page.locator("#login")).to_be_visible()
     member.call("access:disable")
     expect(page.locator("#login")).to_have_count(0)
-    expect(shown).to_contain_text("Access control is off")
+    expect(listing).to_contain_text("Access control is off")
 
 
 def test_every_member_knows_how_long_a_lease_lives(cluster, person):

@@ -13,7 +13,8 @@ ACTIONS = []
 
 
 def action(button, **fields):
-    """Marks the story of one button: a generator that creates a thing, yields its address, and checks the effect."""
+    """Registers the test of one button: a generator that creates an object, yields its URL
+    fragment, and checks the effect."""
 
     def add(story):
         ACTIONS.append(pytest.param(story, button, fields, id=story.__name__))
@@ -22,8 +23,8 @@ def action(button, **fields):
     return add
 
 
-def thing(place, kind, name):
-    return f"{place}?{urllib.parse.urlencode({'kind': kind, 'name': name})}"
+def details_url(section, kind, name):
+    return f"{section}?{urllib.parse.urlencode({'kind': kind, 'name': name})}"
 
 
 @pytest.mark.parametrize("story, button, fields", ACTIONS)
@@ -55,7 +56,7 @@ def test_action(story, button, fields, cluster, person, shell):
 @action("Force release", reason="it hangs")
 def lock_is_released_by_force(shop, name):
     shop.hold(name)
-    yield thing("locks", "lock", name)
+    yield details_url("locks", "lock", name)
     lock = shop.call("locks:get", name=name)["lock"]
     assert not lock["holders"]
     assert lock["events"][-1]["detail"] == "it hangs"
@@ -66,7 +67,7 @@ def leader_is_replaced(shop, name):
     leader, other = [shop.session(host, "./lead.sh", f"elect {name}") for host in ("web-1", "web-2")]
     shop.call("locks:acquire", name=name, session=leader, value="10.0.0.1:80")
     shop.wait("locks:acquire", name=name, session=other, value="10.0.0.2:80", forever=True)
-    yield thing("locks", "lock", name)
+    yield details_url("locks", "lock", name)
     (holder,) = shop.call("locks:get", name=name)["lock"]["holders"]
     assert (holder["session"], holder["value"]) == (other, "10.0.0.2:80")
 
@@ -94,7 +95,7 @@ def state_of(shop, job):
 @action("Pause")
 def queue_is_paused(shop, name):
     enqueue(shop, name, {"payload": "a"})
-    yield thing("work", "queue", name)
+    yield details_url("work", "queue", name)
     assert shop.call("queues:get", name=name)["queue"]["settings"]["paused"]
 
 
@@ -102,21 +103,21 @@ def queue_is_paused(shop, name):
 def queue_is_resumed(shop, name):
     enqueue(shop, name, {"payload": "a"})
     shop.call("queues:configure", queue=name, settings={"paused": True})
-    yield thing("work", "queue", name)
+    yield details_url("work", "queue", name)
     assert not shop.call("queues:get", name=name)["queue"]["settings"]["paused"]
 
 
 @action("Retry all 2 jobs")
 def dead_jobs_are_retried(shop, name):
     jobs = dead_jobs(shop, name, "first", "second")
-    yield thing("work", "queue", name)
+    yield details_url("work", "queue", name)
     assert [state_of(shop, job) for job in jobs] == ["ready", "ready"]
 
 
 @action("Retry 1 job")
 def only_filtered_jobs_are_retried(shop, name):
     jobs = dead_jobs(shop, name, "no mailbox", "no route")
-    yield thing("work", "queue", name) + "&reason=mailbox"
+    yield details_url("work", "queue", name) + "&reason=mailbox"
     assert [state_of(shop, job) for job in jobs] == ["ready", "dead"]
 
 
@@ -124,7 +125,7 @@ def only_filtered_jobs_are_retried(shop, name):
 def dead_jobs_are_deleted(shop, name):
     dead_jobs(shop, name, "first", "second")
     enqueue(shop, name, {"payload": "stays"})
-    yield thing("work", "queue", name) + "&tab=dead"
+    yield details_url("work", "queue", name) + "&tab=dead"
     queue = shop.call("queues:get", name=name)["queue"]
     assert (queue["dead"], queue["ready"]) == ("0", "1")
 
@@ -132,21 +133,21 @@ def dead_jobs_are_deleted(shop, name):
 @action("Cancel all 2 jobs", reason="the order is gone")
 def ready_jobs_are_cancelled(shop, name):
     jobs = enqueue(shop, name, {"payload": "a"}, {"payload": "b"})
-    yield thing("work", "queue", name)
+    yield details_url("work", "queue", name)
     assert [state_of(shop, job) for job in jobs] == ["cancelled", "cancelled"]
 
 
 @action("Retry")
 def one_dead_job_is_retried(shop, name):
     (job,) = dead_jobs(shop, name, "broken")
-    yield thing("work", "job", job)
+    yield details_url("work", "job", job)
     assert state_of(shop, job) == "ready"
 
 
 @action("Cancel", reason="the order is gone")
 def waiting_job_is_cancelled(shop, name):
     (job,) = enqueue(shop, name, {"payload": "a"})
-    yield thing("work", "job", job)
+    yield details_url("work", "job", job)
     assert shop.call("jobs:get", id=job)["job"]["reason"] == "the order is gone"
 
 
@@ -154,13 +155,13 @@ def waiting_job_is_cancelled(shop, name):
 def running_job_is_cancelled(shop, name):
     (job,) = enqueue(shop, name, {"payload": "a"})
     shop.call("queues:receive", queues=[name], worker="w", visibility_ms=HOUR)
-    yield thing("work", "job", job)
+    yield details_url("work", "job", job)
     assert state_of(shop, job) == "cancelled"
 
 
 def schedule(shop, name):
     shop.call("schedules:put", name=name, calendar="@yearly", queue=name, job={"payload": "a"})
-    return thing("work", "schedule", name)
+    return details_url("work", "schedule", name)
 
 
 @action("Pause")
@@ -171,9 +172,9 @@ def schedule_is_paused(shop, name):
 
 @action("Resume")
 def schedule_is_resumed(shop, name):
-    place = schedule(shop, name)
+    section = schedule(shop, name)
     shop.call("schedules:pause", name=name)
-    yield place
+    yield section
     assert not shop.call("schedules:get", name=name)["schedule"]["paused"]
 
 
@@ -185,7 +186,7 @@ def schedule_runs_now(shop, name):
 
 def undecided(shop, name):
     traffic.unknown(shop, name, "a scope")
-    return thing("work", "once", f'["a scope","{name}"]')
+    return details_url("work", "once", f'["a scope","{name}"]')
 
 
 def record(shop, name):
@@ -208,7 +209,7 @@ def work_was_not_done(shop, name):
 @action("Forget it", reason="wrong address")
 def record_is_forgotten(shop, name):
     shop.call("idempotency:once", scope="a scope", key=name)
-    yield thing("work", "once", f'["a scope","{name}"]')
+    yield details_url("work", "once", f'["a scope","{name}"]')
     assert not shop.get("idempotency", scope="a scope", prefix=name)["records"]
 
 
@@ -218,7 +219,7 @@ def record_is_forgotten(shop, name):
 @action("Delete")
 def key_is_deleted(shop, name):
     shop.put(name, "a")
-    yield thing("data", "key", name)
+    yield details_url("data", "key", name)
     assert shop.call("kv:range", key=name, prefix=True, count_only=True)["count"] == "0"
 
 
@@ -226,7 +227,7 @@ def key_is_deleted(shop, name):
 def settings_are_rolled_back(shop, name):
     for content in ("one", "two"):
         shop.call("configs:publish", key=name, content=content)
-    yield thing("data", "config", name) + "&tab=1"
+    yield details_url("data", "config", name) + "&tab=1"
     version = shop.call("configs:get", key=name)["version"]
     assert (version["content"], version["comment"]) == ("one", "too much")
 
@@ -234,7 +235,7 @@ def settings_are_rolled_back(shop, name):
 def candidate(shop, name):
     shop.call("configs:publish", key=name, content="one")
     shop.call("configs:publish", key=name, content="two", rollout={"share": 1_000})
-    return thing("data", "config", name)
+    return details_url("data", "config", name)
 
 
 @action("Expand rollout", percent="37.5")
@@ -258,14 +259,14 @@ def rollout_is_aborted(shop, name):
 @action("Set value", value="12")
 def counter_is_set(shop, name):
     shop.call("counters:add", name=name, delta=-3)
-    yield thing("data", "counter", name)
+    yield details_url("data", "counter", name)
     assert shop.call("counters:get", name=name)["counter"]["value"] == "12"
 
 
 @action("Add units", quantity="5")
 def pool_is_restocked(shop, name):
     shop.call("pools:create", name=name, capacity=1)
-    yield thing("data", "pool", name)
+    yield details_url("data", "pool", name)
     assert shop.call("pools:get", name=name)["pool"]["capacity"] == "6"
 
 
@@ -273,7 +274,7 @@ def pool_is_restocked(shop, name):
 def hold_is_cancelled(shop, name):
     shop.call("pools:create", name=name, capacity=1)
     shop.call("reservations:reserve", pool=name, quantity=1, hold_ms=HOUR, owner_id="ann")
-    yield thing("data", "pool", name)
+    yield details_url("data", "pool", name)
     assert shop.call("pools:get", name=name)["pool"]["held"] == "0"
 
 
@@ -284,7 +285,7 @@ def instance(shop, name):
     shop.call(
         "services:register", service=name, instance="one", address="10.0.0.1", port=80, check={"ttl_ms": HOUR}
     )
-    return thing("services", "service", name)
+    return details_url("services", "service", name)
 
 
 def health(shop, name):
@@ -299,9 +300,9 @@ def instance_is_drained(shop, name):
 
 @action("Undrain")
 def instance_is_undrained(shop, name):
-    place = instance(shop, name)
+    section = instance(shop, name)
     shop.call("services:drain", service=name, instance="one")
-    yield place
+    yield section
     assert health(shop, name) == ["PASSING"]
 
 
@@ -314,7 +315,7 @@ def instance_is_removed(shop, name):
 @action("End session")
 def session_is_ended(shop, name):
     session = shop.call("sessions:create", ttl_ms=HOUR, name=name)["id"]
-    yield thing("cluster", "session", session)
+    yield details_url("cluster", "session", session)
     assert all(one["id"] != session for one in shop.get("sessions", limit=1_000)["sessions"])
 
 

@@ -1,4 +1,4 @@
-"""The frame of the page: search, addresses, keyboard, security policy, and members that fail."""
+"""The page layout: search, URLs, keyboard, security policy, and members that fail."""
 
 import re
 import urllib.parse
@@ -8,7 +8,7 @@ from playwright.sync_api import expect
 
 from launch import TIME_LIMITS
 from members import Cluster
-from test_actions import thing
+from test_actions import details_url
 from test_views import RECORD
 from traffic import NASTY
 
@@ -51,7 +51,7 @@ def test_results_stay_while_some_are_opened_in_other_tabs(person, cluster):
     expect(page.locator("#found")).to_be_hidden()
 
 
-def test_search_tells_when_there_is_nothing(person, cluster):
+def test_search_reports_no_matches(person, cluster):
     page = person.at(cluster.url)
     page.locator("#search").fill("no such name")
     page.get_by_text("No name contains this.").wait_for()
@@ -71,31 +71,31 @@ def test_search_takes_what_was_copied(person, cluster):
 
 
 def test_a_member_that_is_newer_than_the_page(person, cluster):
-    """If it sends something unknown, the page reports this, and the next thing works again."""
+    """If the member sends something unknown, the page reports it, and the next view works again."""
     person.expects("Cannot read properties")
     page = person.at(cluster.url, "services")
     session = cluster.session("web-1", "./work.sh")
 
     def newer(route):
-        answer = route.fetch()
-        message = answer.json()
+        response = route.fetch()
+        message = response.json()
         message["session"]["owned"] = [{"kind": "LATER", "name": "a", "token": "1"}]
-        route.fulfill(response=answer, json=message)
+        route.fulfill(response=response, json=message)
 
     page.route("**/v1/sessions:get", newer)
-    page.goto(f"{cluster.url}#{thing('cluster', 'session', session)}")
+    page.goto(f"{cluster.url}#{details_url('cluster', 'session', session)}")
     expect(page.locator("#open")).to_contain_text("reload the page")
     expect(page.get_by_role("link", name="Close the details")).to_be_visible()
     page.unroute("**/v1/sessions:get")
     expect(page.locator("#open")).to_contain_text("Owns 0")
 
 
-def test_a_list_that_cannot_be_shown_hides_nothing_else(person, cluster):
+def test_a_list_that_fails_to_render_hides_nothing_else(person, cluster):
     person.expects("Cannot read properties")
     page = person.at(cluster.url, "services")
     page.route("**/v1/services?*", lambda route: route.fulfill(json={"services": None}))
     expect(page.locator("#list")).to_contain_text("reload the page")
-    page.goto(f"{cluster.url}#{thing('services', 'lock', 'jobs/nightly')}")
+    page.goto(f"{cluster.url}#{details_url('services', 'lock', 'jobs/nightly')}")
     expect(page.locator("#open")).to_contain_text("holds it for")
     page.unroute("**/v1/services?*")
     expect(page.locator("#list")).to_contain_text("billing")
@@ -137,19 +137,19 @@ def test_keyboard_alone_takes_a_lock_away(person, cluster):
 
 
 def test_an_address_that_was_cut_short(person, cluster):
-    """Some programs lose the end of an address. The page says what does not exist, and continues to work."""
+    """Some programs truncate URLs. The page reports what does not exist, and continues to work."""
     person.expects("404")
-    page = person.at(cluster.url, thing("work", "once", RECORD)[:-12])
+    page = person.at(cluster.url, details_url("work", "once", RECORD)[:-12])
     expect(page.locator("#open")).to_contain_text("does not exist")
     page.goto(f"{cluster.url}#data?part=sett")
     page.locator("#keys").wait_for()
 
 
 def test_what_is_gone_can_be_closed(cluster, browser):
-    """On a phone, they cover everything else."""
+    """On a phone, the details cover everything else, so they must be closable."""
     browser.expects("404")
     page = browser.open(
-        cluster.url, thing("work", "job", "1-1"), browser.context(viewport={"width": 390, "height": 844})
+        cluster.url, details_url("work", "job", "1-1"), browser.context(viewport={"width": 390, "height": 844})
     )
     expect(page.locator("#open")).to_contain_text("Not found: job `1-1` does not exist.")
     expect(page.locator("#open")).not_to_contain_text("Nothing was changed")
@@ -179,7 +179,7 @@ def test_exact_times_without_a_mouse(cluster, browser):
     cluster.hold("exact")
     exact = re.compile(r"holds it for [^(]+ \(.*\d\d:\d\d:\d\d.*GMT\+9\)")
     phone = browser.context(timezone_id="Asia/Tokyo", **PHONE)
-    page = browser.open(cluster.url, thing("locks", "lock", "exact"), phone)
+    page = browser.open(cluster.url, details_url("locks", "lock", "exact"), phone)
     lead = page.locator("#open .lead")
     expect(lead).not_to_contain_text("GMT")
     lead.locator("time").tap()
@@ -195,7 +195,7 @@ def test_exact_times_without_a_mouse(cluster, browser):
 
 
 def test_a_phone_does_not_zoom_into_a_field(cluster, browser):
-    """Some phones do if the font is smaller than 16 pixels."""
+    """Some phones zoom in if the font is smaller than 16 pixels."""
     page = browser.open(cluster.url, "events", browser.context(**PHONE))
     sizes = "all => all.map(field => parseFloat(getComputedStyle(field).fontSize))"
     assert min(page.locator("input, select").evaluate_all(sizes)) >= 16
@@ -203,7 +203,7 @@ def test_a_phone_does_not_zoom_into_a_field(cluster, browser):
 
 @pytest.mark.parametrize("options, key", [({}, "Shift+Tab"), (PHONE, "Tab")], ids=["desk", "phone"])
 def test_nothing_covers_what_has_the_focus(options, key, cluster, browser):
-    """Neither by the header nor by the navigation at the bottom of a phone."""
+    """The focused element is covered neither by the header nor by a phone's bottom navigation."""
     for at in range(60):
         cluster.put(f"focus/{at:02}", "value")
     page = browser.open(cluster.url, "data?prefix=focus/", browser.context(**options))
@@ -219,7 +219,7 @@ def test_nothing_covers_what_has_the_focus(options, key, cluster, browser):
 
 
 def test_escape_among_the_results_closes_them_alone(person, cluster):
-    page = person.at(cluster.url, thing("work", "queue", "mails"))
+    page = person.at(cluster.url, details_url("work", "queue", "mails"))
     page.locator("#search").fill("nightly")
     page.locator("#found a").first.focus()
     page.keyboard.press("Escape")
@@ -230,7 +230,7 @@ def test_escape_among_the_results_closes_them_alone(person, cluster):
 
 def test_paper_has_all_of_it(cluster, browser):
     """Nothing scrolls on paper, and fixed parts must not cover the text."""
-    page = browser.open(cluster.url, thing("locks", "lock", "jobs/nightly"))
+    page = browser.open(cluster.url, details_url("locks", "lock", "jobs/nightly"))
     page.locator("#lock-events").wait_for()
     page.emulate_media(media="print")
     expect(page.locator("nav")).to_be_hidden()
@@ -253,7 +253,7 @@ def press_until(page, key, text):
 def test_a_refusal_says_why_and_what_now(person, cluster):
     person.expects("412")
     grant = cluster.hold("refused")
-    page = person.at(cluster.url, thing("locks", "lock", "refused"))
+    page = person.at(cluster.url, details_url("locks", "lock", "refused"))
     page.get_by_role("button", name="Force release").click()
     cluster.call("locks:release", name="refused", session=grant["session"], token=grant["token"])
     other = cluster.hold("refused", "web-9")
@@ -270,11 +270,11 @@ def test_markup_stays_text_and_the_policy_holds(person, cluster):
     """The browser logs violations of the policy on its console, which fails the test."""
     name = f"markup/{NASTY}"
     cluster.hold(name, command=NASTY)
-    page = person.at(cluster.url, thing("data", "key", name))
+    page = person.at(cluster.url, details_url("data", "key", name))
     page.get_by_text("Show value").click()
     expect(page.locator("#open pre").first).to_have_text(NASTY)
-    for place in ("now", "events", thing("locks", "lock", name)):
-        page.goto(f"{cluster.url}#{place}")
+    for fragment in ("now", "events", details_url("locks", "lock", name)):
+        page.goto(f"{cluster.url}#{fragment}")
         page.locator("#list > div > div").wait_for()
     page.get_by_role("button", name="Force release").click()
     page.locator("#field-reason").fill(NASTY)
@@ -287,15 +287,15 @@ def test_markup_stays_text_and_the_policy_holds(person, cluster):
 
 
 def test_first_paint_is_quick(browser, cluster):
-    """In a browser without a cache."""
+    """Measures the first paint in a browser without a cache."""
     page = browser.open(cluster.url)
     page.locator("#headline").wait_for()
     painted = page.wait_for_function("() => performance.getEntriesByName('first-contentful-paint')[0]?.startTime")
     assert painted.json_value() < 500 or not TIME_LIMITS
 
 
-# Between `hold()` and `release()`, the page cannot read its problems again. On a busy machine the
-# next read is far away too, and the state of the members must not wait for it.
+# Between `hold()` and `release()`, the page cannot reload its problems. On a busy machine the next
+# reload is much later too, and the member status must not wait for it.
 GATE = """
 const real = fetch;
 let gate;

@@ -1,4 +1,4 @@
-"""The page says what happened, when, and who did it."""
+"""The page shows what happened, when, and who did it."""
 
 import datetime
 from concurrent.futures import ThreadPoolExecutor
@@ -12,7 +12,7 @@ def hold(member, name, host, command):
 
 
 def test_who_had_the_lock_and_who_took_it_away(member, browser):
-    """The member has restarted since, and the session has ended."""
+    """The history is complete even after the member has restarted and the session has ended."""
     member.call("users:add", name="root", password="secret", roles=["root"])
     member.call("users:add", name="ann", password="secret", roles=["root"])
     member.call("access:enable")
@@ -32,11 +32,11 @@ def test_who_had_the_lock_and_who_took_it_away(member, browser):
     granted = datetime.datetime.fromtimestamp(granted / 1_000, datetime.UTC)
 
     page = browser.open(member.url, "locks?kind=lock&name=backup", browser.context(timezone_id="UTC"))
-    answer = page.locator("#held-at")
+    response = page.locator("#held-at")
     for minutes, says in ((0, "db-1 · ./backup.sh · ann with token"), (-1, "The history begins"), (99, "future")):
-        answer.locator("input").fill(f"{granted + datetime.timedelta(minutes=minutes):%Y-%m-%dT%H:%M}")
-        expect(answer).to_contain_text(says)
-        expect(answer.get_by_text("root: it hangs")).to_have_count(int(minutes == 0))
+        response.locator("input").fill(f"{granted + datetime.timedelta(minutes=minutes):%Y-%m-%dT%H:%M}")
+        expect(response).to_contain_text(says)
+        expect(response.get_by_text("root: it hangs")).to_have_count(int(minutes == 0))
     page.goto(f"{member.url}#events?of=lock")
     rows = page.locator("#events tbody tr")
     expect(rows).to_contain_text(["root: it hangs", f"{granted:%H:%M:%S}"])
@@ -45,7 +45,7 @@ def test_who_had_the_lock_and_who_took_it_away(member, browser):
     expect(page.locator("#open dt:text('Decided by') + dd")).to_have_text("root")
 
 
-def test_events_of_one_thing_or_person_are_found_behind_many_others(member, browser):
+def test_events_of_one_object_or_actor_are_found_behind_many_others(member, browser):
     member.put("rare/key", "v")
     hold(member, "rare/lock", "db-1", "./backup.sh")
     hold(member, "other", "web-2", "./report.sh")
@@ -54,7 +54,7 @@ def test_events_of_one_thing_or_person_are_found_behind_many_others(member, brow
     page = browser.open(member.url, "events")
     rows = page.locator("#events tbody tr")
     expect(rows).to_have_count(200)
-    for fields, expected in (("prefix=rare/", ["rare/lock", "rare/key"]), ("who=DB-1", ["rare/lock", "began"])):
+    for fields, expected in (("prefix=rare/", ["rare/lock", "rare/key"]), ("actor=DB-1", ["rare/lock", "began"])):
         page.goto(f"{member.url}#events?{fields}")
         expect(rows).to_have_count(len(expected))
         for text in expected:

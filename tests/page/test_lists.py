@@ -10,7 +10,7 @@ import traffic
 from conftest import Browser
 from launch import until
 from members import Member
-from test_actions import enqueue, thing
+from test_actions import enqueue, details_url
 from test_meaning import closed, submit
 from test_views import found_by_axe
 
@@ -51,7 +51,7 @@ def keys(member, prefix):
 
 
 def test_order_and_filters_cover_all_pages(shop, browser):
-    """They work with the keyboard on a phone, and are kept in the address."""
+    """Sorting and filters work with the keyboard on a phone, and are kept in the URL."""
     page = browser.open(shop.url, "locks", browser.context(viewport=PHONE))
     names = page.locator("#locks td:first-child")
     expect(names.first).to_have_text("lock/1099")
@@ -119,7 +119,7 @@ def test_badges_have_the_colour_of_the_worst_state(member, browser):
 def test_a_full_disk_is_the_headline(shop, reader):
     page = reader.at(shop.url, "now")
     expect(page.locator("#headline h1")).to_be_visible()
-    shown = page.evaluate("""async () => {
+    rendered = page.evaluate("""async () => {
       const load = name => import(document.querySelector(`link[href$="${name}"]`).href);
       const [now, { cluster }] = await Promise.all([load("now.js"), load("server.js")]);
       const data = await now.load();
@@ -130,7 +130,7 @@ def test_a_full_disk_is_the_headline(shop, reader):
       cluster.status = status;
       return drawn.join();
     }""")
-    assert shown.startswith("n0 has no space left") and "nearly full" not in shown, shown
+    assert rendered.startswith("n0 has no space left") and "nearly full" not in rendered, rendered
 
 
 def test_a_chart_has_times_and_gaps(shop, reader):
@@ -139,8 +139,8 @@ def test_a_chart_has_times_and_gaps(shop, reader):
       const load = name => import(document.querySelector(`link[href$="${name}"]`).href);
       const [{ chart }, { setTime }] = await Promise.all([load("lanes.js"), load("dom.js")]);
       setTime(630_000);
-      const figures = [[30, 1], [35, 2], [40, null], [45, null], [50, 3], [300, 4], [305, 5]];
-      const all = figures.map(([seconds, value]) => ({ at: 1_000 * seconds, value }));
+      const samples = [[30, 1], [35, 2], [40, null], [45, null], [50, 3], [300, 4], [305, 5]];
+      const all = samples.map(([seconds, value]) => ({ at: 1_000 * seconds, value }));
       const drawn = chart("Rate", all, one => one.value, String);
       return {
         lines: drawn.querySelectorAll("polyline").length,
@@ -209,7 +209,7 @@ def test_a_click_waits_for_the_rows_of_a_slow_filter(member, browser):
     expect(dialog).to_contain_text("Filter: names that begin with “test-”.")
 
 
-def test_a_lost_answer_is_unknown_until_the_retry(shop, reader):
+def test_a_lost_response_is_unknown_until_the_retry(shop, reader):
     reader.expects("ERR_FAILED")
     put_keys(shop, "lost/", 250)
     page = reader.at(shop.url, "data?prefix=lost/")
@@ -243,7 +243,7 @@ def test_a_lost_answer_is_unknown_until_the_retry(shop, reader):
 def test_jobs_of_all_pages_are_deleted(shop, reader):
     for _ in range(11):
         enqueue(shop, "later", *[{"payload": "a", "delay_ms": 86_400_000}] * 100)
-    page = reader.at(shop.url, thing("services", "queue", "later") + "&tab=scheduled")
+    page = reader.at(shop.url, details_url("services", "queue", "later") + "&tab=scheduled")
     page.locator(".tools button", has_text="Delete all 1,100 jobs").click()
     (late,) = enqueue(shop, "later", {"payload": "a", "delay_ms": 86_400_000})
     page.locator("#field-confirm").fill("later")

@@ -8,7 +8,7 @@ import traffic
 from launch import until
 from members import HOUR
 from proxy import below
-from test_actions import dead_jobs, enqueue, state_of, thing
+from test_actions import dead_jobs, enqueue, state_of, details_url
 
 STRANGE = ["a//b", "a/../b", "a%2Fb", "a#b?c", "../up &name=b+c ", "-rf ключ/✈\n"]
 
@@ -29,7 +29,7 @@ def test_only_what_the_filter_shows_is_deleted(cluster, person):
     many = enqueue(cluster, "swept", *({"payload": "old", "ttl_ms": 1} for _ in range(60)))
     few = dead_jobs(cluster, "swept", *["no such mailbox"] * 12)
     until(lambda: cluster.call("queues:get", name="swept")["queue"]["dead"] == "72", "all to die")
-    page = person.at(cluster.url, thing("work", "queue", "swept") + "&tab=dead")
+    page = person.at(cluster.url, details_url("work", "queue", "swept") + "&tab=dead")
     page.get_by_label("Only reasons that contain").fill("no such mailbox")
     page.keyboard.press("Enter")
     page.get_by_role("button", name="Delete 12 jobs").click()
@@ -52,7 +52,7 @@ def test_only_what_the_filter_shows_is_deleted(cluster, person):
 def test_a_button_that_is_redrawn_under_the_pointer_still_asks(cluster, person):
     """The queue changes between the press and the release of the button."""
     enqueue(cluster, "redrawn", {"payload": "1"})
-    page = person.at(cluster.url, thing("work", "queue", "redrawn") + "&tab=ready")
+    page = person.at(cluster.url, details_url("work", "queue", "redrawn") + "&tab=ready")
     page.get_by_role("button", name="Delete 1 job").hover()
     page.mouse.down()
     enqueue(cluster, "redrawn", {"payload": "2"})
@@ -66,7 +66,7 @@ def test_the_buttons_of_a_queue_stay_about_the_same_jobs(cluster, person):
     """Another user retries the last dead job. The button must not switch to the jobs that are ready."""
     (job,) = dead_jobs(cluster, "turned", "broken")
     enqueue(cluster, "turned", {"payload": "a"})
-    page = person.at(cluster.url, thing("work", "queue", "turned"))
+    page = person.at(cluster.url, details_url("work", "queue", "turned"))
     button = page.get_by_role("button", name=re.compile("^Delete"))
     expect(button).to_have_text("Delete 1 job")
     cluster.call("queues:redrive", queue="turned", ids=[job])
@@ -86,16 +86,16 @@ def sent(page, call):
 
 def test_fast_clicks_are_one_request(cluster, person):
     dead_jobs(cluster, "clicked", "broken", "broken")
-    page = person.at(cluster.url, thing("work", "queue", "clicked"))
+    page = person.at(cluster.url, details_url("work", "queue", "clicked"))
     ids = sent(page, "queues:redrive")
     page.get_by_role("button", name="Retry all 2 jobs").click(click_count=5)
     page.get_by_role("dialog").locator("button[type=submit]").click(click_count=5, delay=1)
     closed(page)
     assert len(ids) == 1
     assert cluster.call("queues:get", name="clicked")["queue"]["ready"] == "2"
-    # The same with clicks from a script, which have no pause between them.
+    # Repeat the test with scripted clicks, which have no pause between them.
     cluster.call("schedules:put", name="clicked", calendar="@yearly", queue="clicked-now", job={"payload": "a"})
-    page.goto(f"{cluster.url}#{thing('work', 'schedule', 'clicked')}")
+    page.goto(f"{cluster.url}#{details_url('work', 'schedule', 'clicked')}")
     page.get_by_role("button", name="Run now").click()
     page.locator("dialog button[type=submit]").evaluate(
         "button => { for (let click = 0; click < 5; click += 1) button.click() }"
@@ -104,11 +104,11 @@ def test_fast_clicks_are_one_request(cluster, person):
     assert cluster.call("queues:get", name="clicked-now")["queue"]["ready"] == "1"
 
 
-def test_a_key_that_is_held_down_does_not_answer_the_question(cluster, person):
+def test_a_held_key_does_not_confirm_the_dialog(cluster, person):
     """The first key press opens the dialog, and the repeated ones would press its button."""
     person.expects("404")  # The page may read the key once more after it is deleted.
     cluster.put("held/down", "value")
-    page = person.at(cluster.url, thing("data", "key", "held/down"))
+    page = person.at(cluster.url, details_url("data", "key", "held/down"))
     page.get_by_role("button", name="Delete", exact=True).focus()
     for _ in range(5):
         page.keyboard.down("Enter")
@@ -120,11 +120,11 @@ def test_a_key_that_is_held_down_does_not_answer_the_question(cluster, person):
     assert not cluster.get("kv", key="held/down", prefix="true")["records"]
 
 
-def test_a_lost_answer_is_asked_for_again(cluster, person):
+def test_a_lost_response_is_retried(cluster, person):
     """The first response is lost. Trying again returns it, and the change happens only once."""
     person.expects("ERR_FAILED")
     cluster.call("pools:create", name="lost", capacity=1)
-    page = person.at(cluster.url, thing("data", "pool", "lost"))
+    page = person.at(cluster.url, details_url("data", "pool", "lost"))
     ids = sent(page, "pools:restock")
 
     def lose(route):
@@ -137,7 +137,7 @@ def test_a_lost_answer_is_asked_for_again(cluster, person):
     submit(page)
     expect(page.get_by_role("dialog").get_by_role("alert")).to_contain_text("It is safe to try again")
     expect(page.locator("#field-quantity")).to_be_disabled()
-    # A retry that is turned away says nothing about the first try.
+    # A rejected retry reveals nothing about the outcome of the first attempt.
     person.expects("503")
     busy = {"code": "NO_QUORUM", "detail": "the others are away", "outcome": "not_applied", "retryable": True}
     page.route("**/v1/pools:restock", lambda route: route.fulfill(status=503, json=busy), times=1)
@@ -149,11 +149,11 @@ def test_a_lost_answer_is_asked_for_again(cluster, person):
     assert cluster.call("pools:get", name="lost")["pool"]["capacity"] == "6"
 
 
-def test_a_lost_answer_is_asked_for_in_another_question(cluster, person):
+def test_a_lost_response_is_retried_in_another_dialog(cluster, person):
     """The user closes the dialog after the lost response, and opens it again. The change still happens only once."""
     person.expects("ERR_FAILED")
     cluster.call("pools:create", name="anew", capacity=1)
-    page = person.at(cluster.url, thing("data", "pool", "anew"))
+    page = person.at(cluster.url, details_url("data", "pool", "anew"))
 
     def lose(route):
         route.fetch()
@@ -183,8 +183,8 @@ def test_two_people_decide_about_one_request(cluster, person, browser):
         ("It was done", "It was not done", "completed"),
     ):
         traffic.unknown(cluster, f"two-{state}", "a scope")
-        place = thing("work", "once", f'["a scope","two-{state}"]')
-        pages = [person.at(cluster.url, place), browser.open(cluster.url, place)]
+        fragment = details_url("work", "once", f'["a scope","two-{state}"]')
+        pages = [person.at(cluster.url, fragment), browser.open(cluster.url, fragment)]
         for page, button in zip(pages, (first, second)):
             page.locator("#open").get_by_role("button", name=button, exact=True).click()
         submit(pages[0])
@@ -216,11 +216,11 @@ def test_a_text_is_not_lost_by_one_key(cluster, person):
     closed(page)
 
 
-def test_a_question_that_is_closed_too_early(cluster, person):
-    """It opens again to show that the change was refused."""
+def test_a_dialog_that_is_closed_too_early(cluster, person):
+    """The dialog opens again to show that the change was refused."""
     person.expects("412")
     cluster.put("early", "1")
-    page = person.at(cluster.url, thing("data", "key", "early"))
+    page = person.at(cluster.url, details_url("data", "key", "early"))
     page.get_by_role("button", name="Delete", exact=True).click()
     cluster.put("early", "2")
     held = []
@@ -235,12 +235,13 @@ def test_a_question_that_is_closed_too_early(cluster, person):
     closed(page)
 
 
-def test_back_while_a_question_is_open(cluster, person):
-    """The dialog stays about the same thing, and its response does not close the details of another."""
+def test_back_while_a_dialog_is_open(cluster, person):
+    """The dialog still refers to the same object, and its response does not close the details of
+    another."""
     for name in ("back/a", "back/b"):
         cluster.put(name, "value")
-    page = person.at(cluster.url, thing("data", "key", "back/a"))
-    page.goto(f"{cluster.url}#{thing('data', 'key', 'back/b')}")
+    page = person.at(cluster.url, details_url("data", "key", "back/a"))
+    page.goto(f"{cluster.url}#{details_url('data', 'key', 'back/b')}")
     expect(page.locator("#open h2").first).to_have_text("back/b")
     page.get_by_role("button", name="Delete", exact=True).click()
     page.go_back()
@@ -259,7 +260,7 @@ def test_a_newer_job_has_the_key(cluster, person):
     cluster.call("queues:nack", id=old, token=job["token"], reason="broken", dead=True)
     (newer,) = enqueue(cluster, "keyed", {"payload": "new", "dedup_key": "order-7"})
     assert newer != old
-    page = person.at(cluster.url, thing("work", "job", old))
+    page = person.at(cluster.url, details_url("work", "job", old))
     page.get_by_role("button", name="Retry", exact=True).click()
     submit(page)
     expect(page.get_by_role("dialog")).to_contain_text("a newer job has the same key")
@@ -272,7 +273,7 @@ def test_a_newer_job_has_the_key(cluster, person):
 # ---- Late responses ----
 
 
-def test_an_answer_that_comes_too_late_changes_nothing(cluster, browser):
+def test_a_late_response_changes_nothing(cluster, browser):
     """The user opens lock A and then B, and the response for A arrives last."""
     cluster.hold("late/a", "web-a")
     second = cluster.hold("late/b", "web-b")
@@ -286,7 +287,7 @@ def test_an_answer_that_comes_too_late_changes_nothing(cluster, browser):
     until(lambda: page.wait_for_timeout(10) or held, "the read of A")
     page.locator("#locks").get_by_role("link", name="late/b").click()
     page.locator("#open").get_by_text("holds it for").wait_for()
-    with page.expect_response(lambda answer: "late/a" in (answer.request.post_data or "")):
+    with page.expect_response(lambda response: "late/a" in (response.request.post_data or "")):
         held[0].continue_()
     expect(page.locator("#open")).to_contain_text("web-b")
     expect(page.locator("#open")).not_to_contain_text("web-a")
@@ -304,7 +305,7 @@ def test_an_answer_that_comes_too_late_changes_nothing(cluster, browser):
 
 def edited(person, cluster, key):
     """Opens the editor of a key. Returns the page and the text box."""
-    page = person.at(cluster.url, thing("data", "key", key))
+    page = person.at(cluster.url, details_url("data", "key", key))
     page.get_by_role("button", name="Edit", exact=True).click()
     return page, page.locator("#field-text")
 
@@ -314,12 +315,12 @@ def value(cluster, key):
     return record.get("value", record.get("value_bytes"))
 
 
-def test_strange_names_through_a_proxy(cluster, front, browser):
+def test_strange_names_through_a_proxy(cluster, start_proxy, browser):
     """Keys with unusual names can be opened and edited, and no name is sent in a path."""
     paths = set()
     for key in STRANGE:
         cluster.put(f"strange/{key}", f"value of {key}")
-    port = front(below(cluster.members[0])).port
+    port = start_proxy(below(cluster.members[0])).port
     url = f"http://127.0.0.1:{port}/ops/tenure/"
     page = browser.open(url, "data?prefix=strange/")
     page.on("request", lambda request: paths.add(request.url.removeprefix(url).split("?")[0]))
@@ -366,7 +367,8 @@ VALUES = [
 
 
 def test_values_are_saved_byte_for_byte(cluster, person, shell):
-    """First with the command that the editor shows. Then with its button, which reports the change by the command and saves again."""
+    """Saves first with the command that the editor shows, and then with its button, which
+    reports the command's change as a conflict and saves again."""
     person.expects("412")
     for at, text in enumerate(VALUES):
         key = f"values/{at}"
@@ -388,7 +390,7 @@ def test_values_are_saved_byte_for_byte(cluster, person, shell):
     assert value(cluster, "values/bytes") == "AP8B"
 
 
-def test_a_long_value_is_not_shown_with_each_key_that_is_pressed(cluster, person):
+def test_a_long_value_is_not_rendered_on_each_key_press(cluster, person):
     cluster.put("long", "a line\n" * 100_000)
     page, text = edited(person, cluster, "long")
     text.press("End")
@@ -402,7 +404,7 @@ def test_a_long_value_is_not_shown_with_each_key_that_is_pressed(cluster, person
 def test_a_queue_with_the_end_of_a_line_in_its_name(cluster, person):
     """The name cannot be typed to confirm the deletion, but the jobs can still be deleted."""
     enqueue(cluster, "mails\nold", {"payload": "1"})
-    page = person.at(cluster.url, thing("work", "queue", "mails\nold") + "&tab=ready")
+    page = person.at(cluster.url, details_url("work", "queue", "mails\nold") + "&tab=ready")
     page.get_by_role("button", name="Delete 1 job").click()
     page.get_by_label("The name of the queue").fill("mailsold")
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
@@ -411,7 +413,7 @@ def test_a_queue_with_the_end_of_a_line_in_its_name(cluster, person):
 
 
 def test_a_key_that_changes_while_it_is_edited(cluster, person):
-    """The text stays. Save first shows the difference, and then saves the text."""
+    """The typed text is kept. Save first shows the difference, and then saves the text."""
     person.expects("412")
     person.expects("404")  # The page may read the key while it is deleted.
     cluster.put("edited", "theirs 0\ncommon")
@@ -435,7 +437,7 @@ def test_a_key_that_changes_while_it_is_edited(cluster, person):
 
 
 def test_a_key_that_ended_with_its_session_while_it_was_edited(cluster, person):
-    """The text can still be saved."""
+    """The edited text can still be saved after the key was deleted with its session."""
     person.expects("412")
     person.expects("410")
     person.expects("404")  # The page may read the key while it is deleted.
@@ -464,7 +466,7 @@ def test_a_copied_command_acts_on_this_lock_only(cluster, person, shell, tmp_pat
     for name in NAMES:
         name = name.replace("{file}", str(tmp_path / "p"))
         cluster.hold(name)
-        page = person.at(cluster.url, thing("locks", "lock", name))
+        page = person.at(cluster.url, details_url("locks", "lock", name))
         page.context.grant_permissions(["clipboard-read", "clipboard-write"])
         page.get_by_role("button", name="Force release").click()
         page.locator("#field-reason").fill(f"it's '; touch {tmp_path}/p")

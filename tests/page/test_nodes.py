@@ -1,4 +1,4 @@
-"""The page shows ZooKeeper's clients and their nodes, but only if there is a port for them."""
+"""The page shows ZooKeeper clients and their znodes, but only if the ZooKeeper port is enabled."""
 
 import socket
 import struct
@@ -19,22 +19,22 @@ def sized(data):
 
 @pytest.fixture
 def tree():
-    """A member with one client of ZooKeeper, which has created some nodes and watches one."""
+    """A member with one ZooKeeper client, which has created some znodes and watches one."""
     with Member("--zookeeper", "127.0.0.1:0", "--zookeeper-max-session-timeout", "10m") as member:
         address = "127.0.0.1", member.port_of("--zookeeper")
-        with socket.create_connection(address, timeout=WAIT) as client, client.makefile("rb") as answers:
+        with socket.create_connection(address, timeout=WAIT) as client, client.makefile("rb") as responses:
 
             def ask(request):
                 client.sendall(sized(request))
-                return answers.read(struct.unpack("!i", answers.read(4))[0])
+                return responses.read(struct.unpack("!i", responses.read(4))[0])
 
             ask(struct.pack("!iqiq", 0, 0, 600_000, 0) + sized(bytes(16)))
-            for path, data, scheme, who, flags in (
+            for path, data, scheme, identity, flags in (
                 (b"/kafka", b"", b"world", b"anyone", 0),
                 (b"/kafka/controller", b'{"brokerid":1}', b"world", b"anyone", EPHEMERAL),
                 (b"/kafka/users", b"a password", b"ip", b"10.0.0.7", 0),
             ):
-                acl = struct.pack("!ii", 1, 31) + sized(scheme) + sized(who)
+                acl = struct.pack("!ii", 1, 31) + sized(scheme) + sized(identity)
                 create = struct.pack("!ii", 1, 1) + sized(path) + sized(data) + acl + struct.pack("!i", flags)
                 assert ask(create)[12:16] == bytes(4)
             ask(struct.pack("!ii", 2, 3) + sized(b"/kafka") + b"\1")
@@ -43,14 +43,14 @@ def tree():
 
 def test_from_the_status_to_a_node_and_its_session(tree, browser, shot, shell):
     page = browser.open(tree.url, "cluster")
-    place, details = page.locator("#list"), page.locator("#open")
-    facts = place.locator("h2:text-is('ZooKeeper') + dl dd")
+    listing, details = page.locator("#list"), page.locator("#open")
+    facts = listing.locator("h2:text-is('ZooKeeper') + dl dd")
     expect(facts).to_have_text([tree.get("status")["zookeeper"]["address"], "1", "1", "7"])
     shot(page, "zookeeper")
     facts.get_by_role("link").click()
-    place.locator("tr", has_text="/kafka").get_by_role("link", name="2", exact=True).click()
-    expect(place.locator("tr", has_text="/kafka/users")).to_contain_text("protected by its ACL")
-    place.get_by_role("link", name="/kafka/controller").click()
+    listing.locator("tr", has_text="/kafka").get_by_role("link", name="2", exact=True).click()
+    expect(listing.locator("tr", has_text="/kafka/users")).to_contain_text("protected by its ACL")
+    listing.get_by_role("link", name="/kafka/controller").click()
     details.get_by_text("Show value").click()
     for text in ('{"brokerid":1}', "world:anyone:cdrwa"):
         expect(details).to_contain_text(text)
@@ -59,11 +59,11 @@ def test_from_the_status_to_a_node_and_its_session(tree, browser, shot, shell):
     assert found_by_axe(page) == []
     details.get_by_role("link", name="session").click()
     expect(details.locator("#owned")).to_contain_text("/kafka/controller")
-    place.get_by_role("link", name="Up", exact=True).click()
-    expect(place.locator("#nodes")).to_contain_text("/zookeeper")
+    listing.get_by_role("link", name="Up", exact=True).click()
+    expect(listing.locator("#nodes")).to_contain_text("/zookeeper")
 
 
-def test_nothing_is_shown_without_the_port(member, browser):
+def test_znodes_are_hidden_without_the_port(member, browser):
     page = browser.open(member.url, "cluster")
     page.get_by_text("This member").wait_for()
     expect(page.locator("#list")).not_to_contain_text("ZooKeeper")

@@ -12,12 +12,12 @@ from conftest import CHROMIUM, SOON, serve_files
 from launch import reserve_port, until
 from members import HOUR, Cluster
 from proxy import below
-from test_actions import thing
+from test_actions import details_url
 from test_meaning import closed, submit
 
 # The disk of this machine may be nearly full.
 WORKS = re.compile("(healthy|degraded)$")
-PLACES = [
+FRAGMENTS = [
     "now",
     "locks",
     "work",
@@ -26,8 +26,8 @@ PLACES = [
     "services",
     "cluster",
     "events",
-    thing("locks", "lock", "jobs/nightly"),
-    thing("work", "queue", "mails"),
+    details_url("locks", "lock", "jobs/nightly"),
+    details_url("work", "queue", "mails"),
 ]
 
 
@@ -53,16 +53,16 @@ def test_ten_tabs_of_one_browser(shop, browser):
     member = shop[0]
     shop.hold("ten/tabs")
     context = browser.context()
-    pages = [context.new_page() for _ in PLACES]
-    for page, place in zip(pages, PLACES):
-        page.goto(f"{member.url}#{place}", wait_until="commit")
+    pages = [context.new_page() for _ in FRAGMENTS]
+    for page, fragment in zip(pages, FRAGMENTS):
+        page.goto(f"{member.url}#{fragment}", wait_until="commit")
     for page in pages:
         expect(page.locator("#health")).to_have_text(WORKS)
     # A page reads its first status without the stream.
     until(lambda: member.metric("watch_streams"), "the stream")
     page = pages[4]
     page.bring_to_front()
-    page.goto(f"{member.url}#{thing('locks', 'lock', 'ten/tabs')}")
+    page.goto(f"{member.url}#{details_url('locks', 'lock', 'ten/tabs')}")
     release(page, shop, "ten/tabs")
     assert member.metric("watch_streams") == 1
     for page in pages[1:]:
@@ -82,27 +82,28 @@ def test_a_browser_that_may_keep_nothing(far, chromium, tmp_path):
     page.goto(far.url)
     expect(page.locator("#health")).to_have_text(WORKS)
     far.kill()
-    expect(page.locator("#trouble")).to_contain_text("This member does not answer: it cannot be reached.")
+    expect(page.locator("#trouble")).to_contain_text("This member is not responding: it cannot be reached.")
     context.close()
 
 
 def test_a_browser_of_some_years_ago(cluster, browser):
-    """It has no `checkVisibility`, and refuses files that contain a lookbehind in a regular expression."""
+    """An old browser has no `checkVisibility`, and rejects files that contain a lookbehind in a
+    regular expression."""
     files = [file.read_text() for file in WEB.glob("*.js")]
     assert files and not [text for text in files if "(?<=" in text or "(?<!" in text]
     cluster.hold("years/ago")
     context = browser.context()
     context.add_init_script("delete Element.prototype.checkVisibility")
-    page = browser.open(cluster.url, thing("locks", "lock", "years/ago"), context)
+    page = browser.open(cluster.url, details_url("locks", "lock", "years/ago"), context)
     expect(page.locator("#open .lead")).to_contain_text(re.compile(r"holds it for ([3-9]|\d\d) s"))
 
 
-def test_below_a_prefix_with_tls(cluster, front, browser):
+def test_below_a_prefix_with_tls(cluster, start_proxy, browser):
     """nginx with its defaults sends the member's address as `Host`, so no flag is necessary. Without TLS: test_meaning.py."""
     name = "below/a/prefix"
     cluster.hold(name)
     certificate = "ssl_certificate {directory}/cert; ssl_certificate_key {directory}/key;"
-    port = front(below(cluster.members[0], more=certificate, listen=" ssl"), tls=True).port
+    port = start_proxy(below(cluster.members[0], more=certificate, listen=" ssl"), tls=True).port
     url = f"https://127.0.0.1:{port}/ops/tenure/"
     context = browser.context(ignore_https_errors=True)
     page = browser.open(url, "locks", context)
@@ -115,14 +116,14 @@ def test_below_a_prefix_with_tls(cluster, front, browser):
     expect(page.locator("#open")).to_contain_text("This lock is free.")
 
 
-def test_a_proxy_that_passes_the_public_name_on(cluster, front, browser):
+def test_a_proxy_that_passes_the_public_name_on(cluster, start_proxy, browser):
     """The member refuses an unknown name, and mentions the flag that allows it."""
     browser.expects("403")
     browser.expects("favicon.ico")
-    port = front(below(cluster.members[0], more="proxy_set_header Host $http_host;")).port
+    port = start_proxy(below(cluster.members[0], more="proxy_set_header Host $http_host;")).port
     page = browser.context().new_page()
-    answer = page.goto(f"http://tenure.example.com:{port}/ops/tenure/")
-    assert answer.status == 403
+    response = page.goto(f"http://tenure.example.com:{port}/ops/tenure/")
+    assert response.status == 403
     expect(page.locator("body")).to_contain_text("--allowed-hosts tenure.example.com")
 
 
@@ -167,8 +168,9 @@ sessionStorage.setItem("loaded", "yes");
 """
 
 
-def test_an_upgrade_behind_a_balancer(cluster, front, browser):
-    """Two members with different builds answer in turn. The page reports this, and then loads with all files of one build."""
+def test_an_upgrade_behind_a_balancer(cluster, start_proxy, browser):
+    """Two members with different builds respond round robin. The page reports this, and then
+    loads with all files of one build."""
     browser.expects("404")
     browser.expects("MIME type")
     ports, member = [reserve_port(), reserve_port()], cluster.members[0].endpoint
@@ -176,7 +178,7 @@ def test_an_upgrade_behind_a_balancer(cluster, front, browser):
         BUILD.format(port=port, build=build, web=WEB, member=member) for port, build in zip(ports, ("old", "new"))
     )
     both = "".join(f"server 127.0.0.1:{port};" for port in ports)
-    port = front(
+    port = start_proxy(
         f"upstream both {{ {both} }} server {{ listen 127.0.0.1:{{port}}; location / {{ proxy_pass http://both; }} }} {builds}"
     ).port
     context = browser.context()
@@ -194,10 +196,11 @@ def test_an_upgrade_behind_a_balancer(cluster, front, browser):
     assert len(files) > 10 and len({file.split("/")[0] for file in files}) == 1
 
 
-def test_plain_http_through_a_proxy(cluster, front, browser):
-    """Without TLS, browsers do not say which site sends a request, and the proxy changes `Host`. Lists work, and a 403 says what to do."""
+def test_plain_http_through_a_proxy(cluster, start_proxy, browser):
+    """Without TLS, browsers do not report which site sends a request, and the proxy changes
+    `Host`. Lists work, and a 403 explains what to do."""
     browser.expects("403")
-    port = front(below(cluster.members[0])).port
+    port = start_proxy(below(cluster.members[0])).port
     context = browser.context()
     context.unroute_all()
     page = browser.open(f"http://tenure.example.com:{port}/ops/tenure/", "locks", context)
@@ -208,22 +211,23 @@ def test_plain_http_through_a_proxy(cluster, front, browser):
 def test_two_clusters_side_by_side(cluster, person):
     """The title of the tab and every dialog contain the name of the cluster."""
     cluster.hold("labelled")
-    page = person.at(cluster.url, thing("locks", "lock", "labelled"))
+    page = person.at(cluster.url, details_url("locks", "lock", "labelled"))
     expect(page).to_have_title("labelled · production")
-    for place, name in (
-        (thing("locks", "lock", "labelled"), "Force release"),
-        (thing("data", "key", "greeting"), "Edit"),
+    for fragment, name in (
+        (details_url("locks", "lock", "labelled"), "Force release"),
+        (details_url("data", "key", "greeting"), "Edit"),
     ):
-        page.goto(f"{cluster.url}#{place}")
+        page.goto(f"{cluster.url}#{fragment}")
         page.get_by_role("button", name=name, exact=True).click()
         expect(page.get_by_role("dialog")).to_contain_text("production")
         page.get_by_role("dialog").get_by_role("button", name="Close").click()
 
 
-def test_a_member_that_restarts_behind_a_proxy(far, front, browser):
-    """Meanwhile the proxy answers 502. The page says that the member does not answer, and recovers without a reload."""
+def test_a_member_that_restarts_behind_a_proxy(far, start_proxy, browser):
+    """During the restart the proxy returns 502. The page reports that the member is not
+    responding, and recovers without a reload."""
     browser.expects("502")
-    port = front(below(far)).port
+    port = start_proxy(below(far)).port
     page = browser.open(f"http://127.0.0.1:{port}/ops/tenure/", "data")
     # Without a label, the title contains the address.
     expect(page).to_have_title(f"Data · 127.0.0.1:{port}/ops/tenure")
@@ -239,23 +243,23 @@ def test_a_member_that_restarts_behind_a_proxy(far, front, browser):
 
 
 LOGIN = """server {{ listen 127.0.0.1:{{port}}; default_type text/html;
-  location / {{ if (-f {{directory}}/ended) {{ return {answer}; }} proxy_pass http://{member}; }}
+  location / {{ if (-f {{directory}}/ended) {{ return {response}; }} proxy_pass http://{member}; }}
   location = /login {{ return 200 "<form>Sign in</form>"; }} }}"""
 
 
-@pytest.mark.parametrize("answer", ["302 /login", '401 "Sign in"'], ids=["redirect", "refusal"])
-def test_the_login_of_a_proxy_ends(answer, member, front, browser):
+@pytest.mark.parametrize("response", ["302 /login", '401 "Sign in"'], ids=["redirect", "refusal"])
+def test_the_login_of_a_proxy_ends(response, member, start_proxy, browser):
     """The page offers the login of the proxy, and continues after it."""
     browser.expects("Failed to load resource")
     # As with most proxies, the open stream continues, and only new requests need a login.
-    proxy = front(LOGIN.format(answer=answer, member=member.endpoint))
+    proxy = start_proxy(LOGIN.format(response=response, member=member.endpoint))
     page = browser.open(f"http://127.0.0.1:{proxy.port}/", "locks")
     ended = pathlib.Path(proxy.directory.name, "ended")
     ended.touch()
     again = page.locator("#trouble").get_by_role("button", name="Log in again")
     expect(again).to_be_visible()
     expect(page.locator("#health")).to_have_text(re.compile("logged out$"))
-    expect(page.locator("body")).not_to_contain_text("does not answer")
+    expect(page.locator("body")).not_to_contain_text("is not responding")
     # The user logs in, in another tab.
     ended.unlink()
     expect(page.locator("#trouble")).to_be_hidden()
@@ -277,24 +281,24 @@ def test_secrets_are_not_in_lists(cluster, browser):
     cluster.call("idempotency:complete", key="secret/request", attempt=attempt, result={"body": SECRET})
     cluster.call("idempotency:once", key="name=secret", result={"body": SECRET})
     context = browser.context()
-    answers = []
-    context.on("response", lambda answer: "/v1/" in answer.url and answers.append(answer))
+    responses = []
+    context.on("response", lambda response: "/v1/" in response.url and responses.append(response))
     page = browser.open(cluster.url, "events", context)
     cluster.put("secret/key", f"{SECRET}!")
     cluster.call("configs:publish", key="secret/settings", content=f"{SECRET}!")
     page.locator("#events").get_by_text("secret/settings").first.wait_for()
     page.locator("#events").get_by_text("secret/key").first.wait_for()
     assert SECRET not in page.content()
-    for place in ("now", "work", "data?prefix=secret", "data?part=settings", thing("work", "queue", "secret")):
-        page.goto(f"{cluster.url}#{place}")
+    for fragment in ("now", "work", "data?prefix=secret", "data?part=settings", details_url("work", "queue", "secret")):
+        page.goto(f"{cluster.url}#{fragment}")
         page.locator("#list > div > div").wait_for()
         assert SECRET not in page.content()
     page.locator("#search").fill("secret")
     page.locator("#found a").first.wait_for()
     assert SECRET not in page.content()
     page.locator("#search").press("Escape")
-    lists = [answer for answer in answers if not answer.url.endswith(":get")]
-    assert not [answer.url for answer in lists if SECRET in answer.text()]
-    page.goto(f"{cluster.url}#{thing('work', 'job', job)}")
+    lists = [response for response in responses if not response.url.endswith(":get")]
+    assert not [response.url for response in lists if SECRET in response.text()]
+    page.goto(f"{cluster.url}#{details_url('work', 'job', job)}")
     page.get_by_text("Show payload").click()
     expect(page.locator("#open pre")).to_have_text(SECRET)

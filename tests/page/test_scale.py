@@ -16,10 +16,10 @@ from playwright.sync_api import expect
 
 from launch import TIME_LIMITS, WAIT, until
 from members import HOUR, Member
-from test_actions import thing
+from test_actions import details_url
 from test_meaning import closed, submit
-from test_proxies import PLACES
-from vanish import figures
+from test_proxies import FRAGMENTS
+from vanish import connection_stats
 
 FULL = bool(os.environ.get("PAGE_FULL"))
 LOCKS, JOBS, DEAD, SECONDS = (10_000, 100_000, 1_000, 60) if FULL else (1_000, 2_000, 100, 2)
@@ -46,7 +46,8 @@ pytestmark = pytest.mark.usefixtures("vanished")
 
 
 def least(measure, enough, tries=6):
-    """The smallest of several measurements, up to the first below `enough`. Only one unless it is asserted."""
+    """The smallest of several measurements, stopping at the first below `enough`. Measures only
+    once if times are not asserted."""
     times = [measure()]
     while TIMED and len(times) < tries and min(times) >= enough:
         times.append(measure())
@@ -123,24 +124,26 @@ class Tools:
         )
 
 
-@pytest.mark.parametrize("place", ["locks", "events", thing("work", "queue", "crowd")] if FULL else ["locks", "events"])
-def test_the_page_stays_quick(place, busy, browser):
+@pytest.mark.parametrize(
+    "fragment", ["locks", "events", details_url("work", "queue", "crowd")] if FULL else ["locks", "events"]
+)
+def test_the_page_stays_quick(fragment, busy, browser):
     context = browser.context()
     context.add_init_script(WATCH)
-    page = browser.open(busy.url, place, context)
+    page = browser.open(busy.url, fragment, context)
     tools = Tools(page)
     # The first draws belong to the start of the page.
     page.evaluate("seen.draws = 0")
     page.wait_for_function("() => seen.draws >= 2")
     before, began, worked = tools.memory(), time.monotonic(), tools.work()
     page.evaluate("Object.assign(seen, { draws: 0, task: 0, click: 0 })")
-    # The time over which the rates are measured.
+    # Wait for the period over which the rates are measured.
     page.wait_for_timeout(1_000 * SECONDS)
     seen, worked, passed = page.evaluate("seen"), tools.work() - worked, time.monotonic() - began
     share = worked / passed
 
     def clicked():
-        page.goto(f"{busy.url}#{place}")
+        page.goto(f"{busy.url}#{fragment}")
         page.evaluate("seen.click = 0")
         page.get_by_role("link", name="Services", exact=True).click()
         page.get_by_text("No service").wait_for()
@@ -150,7 +153,7 @@ def test_the_page_stays_quick(place, busy, browser):
 
     click, grown = least(clicked, 500), tools.memory() - before
     print(
-        f"{place}: {seen['draws'] / passed:.1f} draws/s, {100 * share:.0f} % of the time busy, longest task {seen['task']} ms, click {click} ms, grown by {grown >> 10} KiB"
+        f"{fragment}: {seen['draws'] / passed:.1f} draws/s, {100 * share:.0f} % of the time busy, longest task {seen['task']} ms, click {click} ms, grown by {grown >> 10} KiB"
     )
     assert seen["draws"] / passed <= 4
     assert (share < 0.4 and click < 500) or not TIMED
@@ -161,13 +164,13 @@ def test_large_dead_jobs(crowd, browser):
     """The list does not contain payloads, so it opens fast. Deleting the jobs does not need them either."""
     context = browser.context()
     sizes = []
-    context.on("response", lambda answer: "/v1/jobs?" in answer.url and sizes.append(len(answer.body())))
+    context.on("response", lambda response: "/v1/jobs?" in response.url and sizes.append(len(response.body())))
     page = browser.open(crowd.url, "services", context)
 
     def opened():
         page.goto(f"{crowd.url}#services")
         began = time.monotonic()
-        page.goto(f"{crowd.url}#{thing('work', 'queue', 'dead')}")
+        page.goto(f"{crowd.url}#{details_url('work', 'queue', 'dead')}")
         # The browser only lays out visible rows, so scroll to the last one.
         last = page.locator("#jobs tbody tr").nth(min(DEAD, 200) - 1).get_by_role("link")
         last.scroll_into_view_if_needed()
@@ -209,7 +212,7 @@ def test_an_open_page_costs_little(cluster, browser):
 
     for pages in (0, 1, 10) if FULL else (0, 1):
         while len(browser.contexts[0].pages if browser.contexts else []) < pages:
-            browser.open(member.url, PLACES[len(browser.contexts[0].pages) if browser.contexts else 0])
+            browser.open(member.url, FRAGMENTS[len(browser.contexts[0].pages) if browser.contexts else 0])
         # Measured after the pages have loaded.
         costs[pages] = least(cost, costs.get(0, 0) + 15, tries=3)
     print(f"percent of a core, by open pages: {costs}")
@@ -224,4 +227,4 @@ def test_nothing_is_left_of_browsers_that_vanished(vanished):
     member, when = vanished
     assert when, f"no network namespace: {os.environ['PAGE_NETWORK_ERROR']}"
     rest = max(1, 30 - (time.monotonic() - when)) if TIMED else WAIT
-    until(lambda: figures(member) == (1, 0), "all connections and streams to end", seconds=rest)
+    until(lambda: connection_stats(member) == (1, 0), "all connections and streams to end", seconds=rest)

@@ -12,7 +12,8 @@ from test_views import found_by_axe
 
 CHAPTERS = pathlib.Path(__file__).parents[2] / "docs/tour"
 STORY = "Two people edit one page"
-# The words of the pictures on a page that touch an arrow or other words, or leave their picture.
+# Finds the labels in a page's diagrams that overlap an arrow or another label, or extend beyond
+# their diagram.
 COVERED = """() => [...document.querySelectorAll("svg")].flatMap(picture => {
   const all = [...picture.querySelectorAll("text, path:not(.halo)")].map(part => [part, part.getBBox()]);
   const touch = (a, b) => a.x < b.x + b.width && b.x < a.x + a.width && a.y < b.y + b.height && b.y < a.y + a.height;
@@ -52,8 +53,8 @@ def runs_a_story(page, url, shot, name):
     assert [request.url for request in requests if request.method != "GET"] == [f"{url}wiki-page"]
 
 
-def test_a_member_runs_a_story_behind_a_proxy(member, front, browser, shot):
-    url = f"http://127.0.0.1:{front(below(member)).port}/ops/tenure/tour/"
+def test_a_member_runs_a_story_behind_a_proxy(member, start_proxy, browser, shot):
+    url = f"http://127.0.0.1:{start_proxy(below(member)).port}/ops/tenure/tour/"
     runs_a_story(browser.context(viewport={"width": 1440, "height": 900}).new_page(), url, shot, "wide")
 
 
@@ -80,9 +81,9 @@ def test_an_address_starts_nothing_and_the_lanes_grow_step_by_step(member, brows
     expect(page.locator("#rule")).to_be_visible()
 
 
-def test_a_stranger_gets_the_rule_and_the_command_for_the_tour(member, front, browser):
+def test_a_stranger_gets_the_rule_and_the_command_for_the_tour(member, start_proxy, browser):
     browser.expects("403")
-    proxy = front(below(member, more="proxy_set_header X-Forwarded-For 10.0.0.9;"))
+    proxy = start_proxy(below(member, more="proxy_set_header X-Forwarded-For 10.0.0.9;"))
     page = browser.context().new_page()
     page.goto(f"http://127.0.0.1:{proxy.port}/ops/tenure/tour/")
     page.get_by_role("link", name=STORY).click()

@@ -9,10 +9,10 @@ from playwright.sync_api import expect
 import traffic
 from launch import until
 from members import HOUR, Cluster, Member
-from test_actions import dead_jobs, enqueue, thing
+from test_actions import dead_jobs, enqueue, details_url
 from test_lists import run_all
 
-# The lists of each place, and what the page says if they are empty.
+# The lists of each section, and the text that the page shows if they are empty.
 LISTS = {
     "locks": {"locks": "No lock is held"},
     "work": {
@@ -51,16 +51,16 @@ def empty():
 def test_a_list_that_cannot_be_read_is_not_empty(empty, browser):
     browser.expects("Failed to load resource")
     page, faults = browser.open(empty.url, "locks"), itertools.cycle(FAULTS)
-    shown = page.locator("#list")
-    for place, call, nothing in [(place, *one) for place, lists in LISTS.items() for one in lists.items()]:
+    rendered = page.locator("#list")
+    for fragment, call, nothing in [(fragment, *one) for fragment, lists in LISTS.items() for one in lists.items()]:
         pattern = re.compile(rf"/v1/{call}(\?|$)")
-        answer, reason = next(faults)
-        page.route(pattern, answer)
+        handler, reason = next(faults)
+        page.route(pattern, handler)
         # A different address for each list, so that the page loads it again.
-        page.evaluate("place => { location.hash = place }", f"{place}{'&' if '?' in place else '?'}{call}")
-        expect(shown).to_contain_text(re.compile("could not load", re.I))
-        expect(shown).to_contain_text(reason)
-        expect(shown).not_to_contain_text(nothing)
+        page.evaluate("hash => { location.hash = hash }", f"{fragment}{'&' if '?' in fragment else '?'}{call}")
+        expect(rendered).to_contain_text(re.compile("could not load", re.I))
+        expect(rendered).to_contain_text(reason)
+        expect(rendered).not_to_contain_text(nothing)
         page.unroute(pattern)
 
 
@@ -75,7 +75,8 @@ globalThis.fetch = (url, options) => {
 
 
 def test_a_call_that_hangs(empty, browser):
-    """The page does not show an empty list meanwhile, and then says that there was no response."""
+    """While a call hangs, the page does not show an empty list. It then reports that there was
+    no response."""
     context = browser.context()
     context.add_init_script(EXPIRE)
     context.route(re.compile(r"/v1/services\?"), lambda route: None)
@@ -84,20 +85,21 @@ def test_a_call_that_hangs(empty, browser):
         page.goto(f"{empty.url}#services")
     expect(page.locator("#list")).to_have_text("Loading…")
     page.evaluate("expire()")
-    expect(page.locator("#list")).to_contain_text("did not answer within")
+    expect(page.locator("#list")).to_contain_text("did not respond within")
     expect(page.locator("#list")).not_to_contain_text("No service")
     context.unroute_all(behavior="ignoreErrors")
 
 
 def test_two_of_three_members_are_dead(browser):
-    """The page of the third opens immediately, names the others, and says how old its data is."""
+    """The third member's page opens immediately, names the dead members, and shows how old its
+    data is."""
     browser.expects("503")
     browser.expects("ERR_")  # The members end before the browser does.
     with Cluster(label="drill") as cluster:
         cluster.hold("last/lock")
         cluster.put("last/key", "value")
         first, second, third = cluster.members
-        # A linearizable read makes it apply both writes.
+        # A linearizable read makes the third member apply both writes.
         third.call("kv:get", key="last/key")
         first.kill()
         second.kill()
@@ -117,16 +119,16 @@ def test_two_of_three_members_are_dead(browser):
         # The age is outside of the alert, or a screen reader would repeat the alert every second.
         expect(alarm.get_by_role("alert")).to_have_text("No majority: changes are not possible. Down: n0 and n1.")
         expect(page.locator("#health")).to_have_text(re.compile("no majority$"))
-        for place, text in (
-            (thing("locks", "lock", "last/lock"), "holds it"),
-            (thing("data", "key", "last/key"), "Show value"),
+        for fragment, text in (
+            (details_url("locks", "lock", "last/lock"), "holds it"),
+            (details_url("data", "key", "last/key"), "Show value"),
             ("cluster", "down"),
             ("data", "last/key"),
             ("work", "No queue"),
         ):
-            page.goto(f"{third.url}#{place}")
+            page.goto(f"{third.url}#{fragment}")
             page.locator("main").get_by_text(text).first.wait_for()
-        # The commands of the last place use the only member that is up.
+        # The commands in the last section use the only member that is up.
         expect(page.locator(".shell").first).to_contain_text(third.endpoint)
         cluster.start()
         expect(alarm).to_be_hidden()
@@ -181,12 +183,12 @@ def test_who_held_it_last_night(cluster, person, browser):
     session = cluster.call("sessions:create", ttl_ms=HOUR, name="report", metadata={"host": "web-7"})["id"]
     owner = "web-7/412/01c229c90e684dbcb915ab8facd33449"
     grant = cluster.call("locks:acquire", name="last/night", session=session, owner_id=owner)
-    page = person.at(cluster.url, thing("locks", "lock", "last/night"))
+    page = person.at(cluster.url, details_url("locks", "lock", "last/night"))
     expect(page.locator("#open .lead")).to_contain_text("web-7 · report holds it")
     cluster.call("locks:release", name="last/night", session=session, token=grant["token"])
     cluster.call("sessions:end", id=session)
     expect(page.locator("#open .lead")).to_have_text("This lock is free.")
-    later = browser.open(cluster.url, thing("locks", "lock", "last/night"))
+    later = browser.open(cluster.url, details_url("locks", "lock", "last/night"))
     expect(later.locator("#open .lanes .who")).to_have_text("web-7 · report")
     expect(later.locator("#lock-events tbody tr").first).to_contain_text("web-7 · report")
 
@@ -206,7 +208,7 @@ def test_those_who_wait_for_each_other(cluster, person):
         cluster.call("sessions:end", id=mover)
 
 
-def test_keys_that_look_like_directories(cluster, person):
+def test_keys_that_resemble_directories(cluster, person):
     """`foo`, `/foo`, `foo/` and `foo/bar` are four keys. `foo` shows its value and the keys under it."""
     keys = ["foo", "/foo", "foo/", "foo/bar"]
     for key in keys:
@@ -225,7 +227,7 @@ def test_a_filter_that_hides_all_is_not_empty(cluster, person):
     """The filter for one state of jobs does not apply to another state."""
     dead_jobs(cluster, "hidden", "no mailbox", "no route")
     enqueue(cluster, "hidden", {"payload": "a"})
-    page = person.at(cluster.url, thing("work", "queue", "hidden") + "&tab=dead&reason=fire")
+    page = person.at(cluster.url, details_url("work", "queue", "hidden") + "&tab=dead&reason=fire")
     expect(page.locator("#open")).to_contain_text("Nothing matches the filters.")
     page.get_by_role("link", name="ready 1", exact=True).click()
     expect(page.locator("#jobs tbody tr")).to_have_count(1)
@@ -241,7 +243,7 @@ def test_a_filter_counts_under_the_pointer(cluster, person):
     page = person.at(cluster.url, "data?prefix=over/")
     row = page.locator("#keys").get_by_role("link", name="over/b")
     field = page.get_by_label("Names that begin with")
-    # The click also leaves the field. It ends before the filter applies.
+    # The click also blurs the field, and must complete before the filter applies.
     field.fill("over/a")
     row.click()
     expect(page.locator("#open h2").first).to_have_text("over/b")
@@ -259,7 +261,7 @@ def test_a_filter_counts_under_the_pointer(cluster, person):
 def test_rows_of_details_stay_under_the_pointer(cluster, person):
     """Even right after the details have opened, a new job must not move another one under the pointer."""
     enqueue(cluster, "steady", {"payload": "a"})
-    page = person.at(cluster.url, thing("work", "queue", "steady") + "&tab=ready")
+    page = person.at(cluster.url, details_url("work", "queue", "steady") + "&tab=ready")
     page.locator("#jobs tbody tr").hover()
     enqueue(cluster, "steady", {"payload": "b"})
     expect(page.locator("#open").get_by_role("button", name="1 new", exact=True)).to_be_visible()
@@ -268,12 +270,12 @@ def test_rows_of_details_stay_under_the_pointer(cluster, person):
 
 def test_what_took_a_time_takes_no_longer(cluster, person):
     (job,) = dead_jobs(cluster, "took", "broken")
-    page = person.at(cluster.url, thing("work", "job", job))
+    page = person.at(cluster.url, details_url("work", "job", job))
     page.locator("#attempts tbody tr").wait_for()
     assert page.locator("#attempts td[data-label=Took] time").count() == 0
 
 
-def test_names_that_look_the_same(cluster, person):
+def test_similar_names_are_distinguishable(cluster, person):
     """Spaces that HTML drops and invisible characters are shown as symbols."""
     signs = {"same a": [], "same  a": ["␣"], "same a ": ["␣"], "same\u200b a": ["U+200B"], "same\u202e a": ["U+202E"]}
     for name in signs:
@@ -281,12 +283,14 @@ def test_names_that_look_the_same(cluster, person):
     page = person.at(cluster.url, "data?prefix=same")
     links = page.locator("#keys td:first-child a")
     expect(links).to_have_count(len(signs))
-    shown = links.evaluate_all("all => all.map(one => [one.textContent, [...one.children].map(odd => odd.dataset.as)])")
-    assert dict(shown) == signs
+    rendered = links.evaluate_all(
+        "all => all.map(one => [one.textContent, [...one.children].map(odd => odd.dataset.as)])"
+    )
+    assert dict(rendered) == signs
 
 
 def test_a_new_member_says_what_to_try(member, browser):
-    """They disappear after the first change of any kind."""
+    """The suggested commands disappear after the first change of any kind."""
     page = browser.open(member.url)
     expect(page.locator("#list")).to_contain_text("This cluster is empty.")
     expect(page.get_by_role("link", name="Take the tour")).to_have_attribute("href", "./tour/")
@@ -295,7 +299,7 @@ def test_a_new_member_says_what_to_try(member, browser):
     expect(page.locator("#headline h1")).to_have_text("All is well.")
 
 
-def test_what_needs_somebody_comes_by_harm(member, browser):
+def test_problems_are_sorted_by_severity(member, browser):
     """Many small problems do not hide a large one, and problems of other namespaces count, too."""
     page = browser.open(member.url)
     sentence, needs = page.locator("#headline h1"), page.locator(".problems li")
@@ -305,17 +309,17 @@ def test_what_needs_somebody_comes_by_harm(member, browser):
         name = {"namespace": "shop", "service": "checkout", "instance": f"c-{at}"}
         member.call("services:register", **name, address="10.0.0.1", port=80, check=check)
         member.call("services:heartbeat", **name, health="CRITICAL", why="no database")
-    expect(sentence).to_have_text("1 thing needs attention.")
+    expect(sentence).to_have_text("1 problem needs attention.")
     expect(needs).to_have_text([re.compile("Namespace shop.*1 service down")])
-    # This needs no decision: the work counts as done if its worker dies.
+    # This record needs no decision: the work counts as done if its worker dies.
     traffic.unknown(member, "type=welcome,user=1", on_death="SKIP")
     enqueue(member, "mails", {"payload": "a"})
-    expect(sentence).to_have_text("2 things need attention.")
+    expect(sentence).to_have_text("2 problems need attention.")
     expect(needs.last).to_contain_text("1 job and no worker")
     for at in range(40):
         traffic.unknown(member, f"order-{at:02}")
     member.call("namespaces:configure", name="shop", quota={"bytes": 1})
-    expect(sentence).to_have_text("43 things need attention.")
+    expect(sentence).to_have_text("43 problems need attention.")
     expect(needs.first).to_contain_text("The namespace shop is full")
     expect(needs.last).to_contain_text("mails")
     expect(page.locator(".problems")).to_contain_text("35 more attempts with an unknown outcome")
@@ -334,13 +338,13 @@ def test_a_lock_is_compared_with_its_earlier_holders(member, browser):
         member.wait("locks:acquire", name=name, session=waiter, forever=True)
 
     def older(route):
-        answer = route.fetch()
-        message = answer.json()
+        response = route.fetch()
+        message = response.json()
         for lock in message.get("locks") or [message["lock"]]:
             lock["holders"][0]["held_ms"] = "3600000"
             for event in lock["events"]:
                 event["after_ms"] = str(60_000 * minutes[lock["name"]])
-        route.fulfill(response=answer, json=message)
+        route.fulfill(response=response, json=message)
 
     context = browser.context()
     context.route(re.compile("/v1/locks[?:]"), older)
@@ -350,8 +354,8 @@ def test_a_lock_is_compared_with_its_earlier_holders(member, browser):
     context.unroute_all(behavior="ignoreErrors")
 
 
-def test_all_that_needs_somebody_is_counted(member, browser):
-    """The page reports if there are too many things to check."""
+def test_all_problems_are_counted(member, browser):
+    """The page reports if there are too many objects to check."""
     page = browser.open(member.url)
     expect(page.locator("#headline")).to_contain_text("All is well.")
     # The list of queues never ends. A read asks for a hundred pages, too many for a route.
@@ -364,12 +368,12 @@ def test_all_that_needs_somebody_is_counted(member, browser):
     expect(page.locator("#headline")).to_contain_text("There are too many queues to check all of them.")
     for at in range(12):
         traffic.unknown(member, f"order-{at}")
-    expect(page.locator("#headline")).to_contain_text("At least 12 things need attention.")
+    expect(page.locator("#headline")).to_contain_text("At least 12 problems need attention.")
     page.evaluate("() => { window.fetch = realFetch; }")
-    expect(page.locator("#headline h1")).to_have_text("12 things need attention.")
+    expect(page.locator("#headline h1")).to_have_text("12 problems need attention.")
 
 
-def test_few_of_many_need_somebody(member, browser):
+def test_a_few_problems_are_found_among_many_records(member, browser):
     """The member checks some thousand records per page, so the first page may be empty even if others follow."""
     traffic.unknown(member, "order-7")
     page = browser.open(member.url, "services")
@@ -380,12 +384,12 @@ def test_few_of_many_need_somebody(member, browser):
 
     page.route(re.compile("/v1/idempotency[?].*all_scopes"), empty_page)
     page.goto(f"{member.url}#now")
-    expect(page.locator("#headline h1")).to_have_text("1 thing needs attention.")
+    expect(page.locator("#headline h1")).to_have_text("1 problem needs attention.")
     page.locator("#search").fill("order-7")
     page.locator("#found").get_by_role("link", name="order-7", exact=True).wait_for()
 
 
-def test_a_name_that_was_not_looked_at(member, browser):
+def test_search_reports_names_that_it_did_not_scan(member, browser):
     """The search finds a text in the middle only in the first thousand names. The page says that others may contain it."""
     session = member.call("sessions:create", ttl_ms=600_000, name="web-1")["id"]
     run_all(member, [{"lock_acquire": {"name": f"shop/order-{at:04}", "session": session}} for at in range(1_001)])
@@ -406,15 +410,15 @@ def test_a_name_that_was_not_looked_at(member, browser):
 
 
 def test_a_later_page_that_has_become_empty(cluster, person):
-    """Its things were deleted, but earlier pages may have others."""
+    """The objects on this page of the list were deleted, but earlier pages may have others."""
     *_, last = dead_jobs(cluster, "later", "first", "second")
-    for place, nothing in (
+    for fragment, nothing in (
         ("locks?after=zzz", "No lock is held"),
         ("data?part=counters&after=zzz", "No counter"),
-        (f"{thing('work', 'queue', 'later')}&tab=dead&jobs={last}", "No job is dead"),
+        (f"{details_url('work', 'queue', 'later')}&tab=dead&jobs={last}", "No job is dead"),
     ):
-        page = person.at(cluster.url, place)
-        part = page.locator("#open" if "kind=" in place else "#list")
+        page = person.at(cluster.url, fragment)
+        part = page.locator("#open" if "kind=" in fragment else "#list")
         expect(part).to_contain_text("This part is empty.")
         expect(part).not_to_contain_text(nothing)
         part.get_by_role("link", name="First part").click()
@@ -424,13 +428,13 @@ def test_a_later_page_that_has_become_empty(cluster, person):
 def test_an_address_is_one_that_programs_take(cluster, person):
     check = {"ttl_ms": 600_000}
     cluster.call("services:register", service="six", instance="a", address="fe80::1", port=8080, check=check)
-    page = person.at(cluster.url, thing("services", "service", "six"))
+    page = person.at(cluster.url, details_url("services", "service", "six"))
     expect(page.locator("#open")).to_contain_text("1 of 1 instance is healthy.")
     expect(page.locator("#open")).to_contain_text("[fe80::1]:8080")
 
 
 def test_a_browser_that_does_not_know_a_time_zone(cluster, browser):
-    """It is older than the name of the zone. Times are then in the zone of the user."""
+    """The browser is older than the name of the time zone. Times are then in the user's zone."""
     context = browser.context(timezone_id="Asia/Tokyo")
     context.add_init_script("""
 const Real = Intl.DateTimeFormat;
@@ -439,7 +443,7 @@ Intl.DateTimeFormat = function (words, options) {
   return new Real(words, options);
 };""")
     cluster.call("schedules:put", name="kyiv", calendar="0 3 * * *", time_zone="Europe/Kyiv", queue="a", job={})
-    page = browser.open(cluster.url, thing("work", "schedule", "kyiv"), context)
+    page = browser.open(cluster.url, details_url("work", "schedule", "kyiv"), context)
     expect(page.locator("#open")).to_contain_text("Europe/Kyiv")
     expect(page.locator("#open li").first).to_contain_text("GMT+9")
     # People copy times into messages, so they must include the zone.

@@ -1,4 +1,4 @@
-"""Every place and every kind of details shows what matters, and is accessible."""
+"""Every section and every details view shows the essential information, and is accessible."""
 
 import json
 
@@ -7,7 +7,7 @@ from axe_playwright_python.base import AXE_SCRIPT
 
 import traffic
 from members import Member
-from test_actions import thing
+from test_actions import details_url
 from traffic import NASTY
 
 RECORD = json.dumps(["POST /orders", "order-0046-f9a2"], separators=(",", ":"))
@@ -15,7 +15,7 @@ RECORD = json.dumps(["POST /orders", "order-0046-f9a2"], separators=(",", ":"))
 # Texts that each view must contain.
 VIEWS = {
     "now": [
-        "things need attention",
+        "problems need attention",
         "order-0046-f9a2",
         "order=39,type=receipt",
         "3 dead jobs",
@@ -49,7 +49,7 @@ VIEWS = {
     "services": ["web", "billing"],
     "cluster": ["n0", "n1", "n2", "leader", "web-1", "the etcd API", "tenure tour"],
     "events": ["visits"],
-    thing("locks", "lock", "jobs/nightly"): [
+    details_url("locks", "lock", "jobs/nightly"): [
         "./nightly.sh --full",
         "holds it for",
         "2 callers wait",
@@ -57,34 +57,34 @@ VIEWS = {
         "released",
         "web-3",
     ],
-    thing("locks", "lock", "tables/prices"): ["1 caller waits"],
-    thing("locks", "lock", "scheduler"): [
+    details_url("locks", "lock", "tables/prices"): ["1 caller waits"],
+    details_url("locks", "lock", "scheduler"): [
         "worker-1 · ./scheduler",
         "10.0.0.4:8080",
         "a waiter has a higher priority",
         "worker-2 · ./scheduler",
     ],
-    thing("work", "queue", "mails"): ["3 dead", "550 no such mailbox", "the template is missing"],
-    thing("work", "schedule", "nightly-report"): ["Europe/Berlin", "Next job:", "03:00"],
-    thing("work", "once", RECORD): ["needs a decision", "charge the card", "It was not done"],
-    thing("work", "once", '["","type=welcome,user=42"]'): ["done", "job-900", "Show result"],
-    thing("data", "key", "config/colour"): ["Version", "3", "Earlier versions"],
-    thing("data", "bytes", "//79"): ["Version"],
-    thing("data", "config", "app/limits"): [
+    details_url("work", "queue", "mails"): ["3 dead", "550 no such mailbox", "the template is missing"],
+    details_url("work", "schedule", "nightly-report"): ["Europe/Berlin", "Next job:", "03:00"],
+    details_url("work", "once", RECORD): ["needs a decision", "charge the card", "It was not done"],
+    details_url("work", "once", '["","type=welcome,user=42"]'): ["done", "job-900", "Show result"],
+    details_url("data", "key", "config/colour"): ["Version", "3", "Earlier versions"],
+    details_url("data", "bytes", "//79"): ["Version"],
+    details_url("data", "config", "app/limits"): [
         "Version 3 is current",
         "Version 4 is being rolled out to 25 %",
         "400 was too much",
         "bob",
     ],
-    thing("data", "counter", "visits"): ["The value is"],
-    thing("data", "sequence", "invoices"): ["101"],
-    thing("data", "pool", "concert"): ["1 of 6 are available", "bob", "dora"],
-    thing("services", "service", "web"): ["2 of 4 instances are healthy", "no response of the database", "10.0.0.3:8080"],
+    details_url("data", "counter", "visits"): ["The value is"],
+    details_url("data", "sequence", "invoices"): ["101"],
+    details_url("data", "pool", "concert"): ["1 of 6 are available", "bob", "dora"],
+    details_url("services", "service", "web"): ["2 of 4 instances are healthy", "no response of the database", "10.0.0.3:8080"],
 }
 
 
-def file_name(place):
-    return "".join(char if char.isalnum() else "-" for char in place.replace("%2F", "-"))[:60].strip("-")
+def file_name(fragment):
+    return "".join(char if char.isalnum() else "-" for char in fragment.replace("%2F", "-"))[:60].strip("-")
 
 
 def found_by_axe(page, part="body", **options):
@@ -97,29 +97,29 @@ def found_by_axe(page, part="body", **options):
     return [f"{one['id']}: {one['help']}: {[node['html'][:200] for node in one['nodes'][:3]]}" for one in found]
 
 
-@pytest.mark.parametrize("place", VIEWS, ids=file_name)
-def test_view(place, cluster, person, shot, shell):
-    page = person.at(cluster.url, place)
-    part = page.locator("#open" if "kind=" in place else "#list")
-    for text in VIEWS[place]:
+@pytest.mark.parametrize("fragment", VIEWS, ids=file_name)
+def test_view(fragment, cluster, person, shot, shell):
+    page = person.at(cluster.url, fragment)
+    part = page.locator("#open" if "kind=" in fragment else "#list")
+    for text in VIEWS[fragment]:
         part.get_by_text(text).first.wait_for()
-    shot(page, file_name(place))
+    shot(page, file_name(fragment))
     for line in page.locator("#open .shell").all_inner_texts():
         assert shell(line), line
-    if "kind=" in place:
+    if "kind=" in fragment:
         assert found_by_axe(page, "#open", rules={"color-contrast": {"enabled": False}}) == []
-    elif "part=" not in place:
+    elif "part=" not in fragment:
         assert found_by_axe(page) == []
 
 
 @pytest.mark.parametrize(
-    "place", ["now", thing("locks", "lock", "jobs/nightly"), thing("data", "config", "app/limits")], ids=file_name
+    "fragment", ["now", details_url("locks", "lock", "jobs/nightly"), details_url("data", "config", "app/limits")], ids=file_name
 )
-def test_dark(place, cluster, person, shot):
-    page = person.at(cluster.url, place)
+def test_dark(fragment, cluster, person, shot):
+    page = person.at(cluster.url, fragment)
     page.emulate_media(color_scheme="dark")
-    page.get_by_text(VIEWS[place][0]).first.wait_for()
-    shot(page, f"dark-{file_name(place)}")
+    page.get_by_text(VIEWS[fragment][0]).first.wait_for()
+    shot(page, f"dark-{file_name(fragment)}")
     found = found_by_axe(page, runOnly=["color-contrast"])
     page.emulate_media(color_scheme="light")
     assert found == []
@@ -127,17 +127,17 @@ def test_dark(place, cluster, person, shot):
 
 def test_phone(cluster, browser, shot):
     browser.context(viewport={"width": 390, "height": 844}, has_touch=True, is_mobile=True)
-    for place in ("now", "locks", "work", thing("locks", "lock", "jobs/nightly")):
-        page = browser.at(cluster.url, place)
-        part = page.locator("#open" if "kind=" in place else "#list")
-        part.get_by_text(VIEWS[place][0]).first.wait_for()
-        shot(page, f"phone-{file_name(place)}")
+    for fragment in ("now", "locks", "work", details_url("locks", "lock", "jobs/nightly")):
+        page = browser.at(cluster.url, fragment)
+        part = page.locator("#open" if "kind=" in fragment else "#list")
+        part.get_by_text(VIEWS[fragment][0]).first.wait_for()
+        shot(page, f"phone-{file_name(fragment)}")
         assert page.evaluate("document.documentElement.scrollWidth") <= 390, "the page scrolls sideways"
     assert found_by_axe(page) == []
 
 
 @pytest.mark.parametrize(
-    "place",
+    "fragment",
     [
         "now",
         "locks",
@@ -153,11 +153,11 @@ def test_phone(cluster, browser, shot):
     ],
     ids=file_name,
 )
-def test_empty_places_say_what_to_try(place, empty, person, shot):
-    page = person.at(empty.url, place)
+def test_empty_sections_suggest_commands(fragment, empty, person, shot):
+    page = person.at(empty.url, fragment)
     expected = {"now": "All is well", "cluster": "tenure tour", "events": "No recent changes"}
-    page.get_by_text(expected.get(place, "Try:")).first.wait_for()
-    shot(page, f"empty-{file_name(place)}")
+    page.get_by_text(expected.get(fragment, "Try:")).first.wait_for()
+    shot(page, f"empty-{file_name(fragment)}")
 
 
 @pytest.fixture(scope="module")
@@ -179,20 +179,20 @@ def test_the_longest_names_stay_inside(width, member, browser):
     page = browser.open(member.url, context=browser.context(viewport={"width": width, "height": 844}))
     sides = """() => [document.documentElement, document.querySelector("#open"), document.querySelector("dialog")]
       .map(part => part ? part.scrollWidth - part.clientWidth : 0)"""
-    for place, button in (
+    for fragment, button in (
         ("now", "It was done"),
         ("locks", None),
         ("cluster", None),
-        (thing("locks", "lock", name), "Force release"),
-        (thing("cluster", "session", session), "End session"),
-        (thing("work", "queue", name), "Delete 1 job"),
-        (thing("work", "once", json.dumps(["", f"name={name}"])), "Forget it"),
+        (details_url("locks", "lock", name), "Force release"),
+        (details_url("cluster", "session", session), "End session"),
+        (details_url("work", "queue", name), "Delete 1 job"),
+        (details_url("work", "once", json.dumps(["", f"name={name}"])), "Forget it"),
     ):
-        page.goto(f"{member.url}#{place}")
-        page.locator("#open" if "kind=" in place else "#list").get_by_text(name[:100]).first.wait_for()
+        page.goto(f"{member.url}#{fragment}")
+        page.locator("#open" if "kind=" in fragment else "#list").get_by_text(name[:100]).first.wait_for()
         if button:
             page.get_by_role("button", name=button, exact=True).first.click()
-        assert page.evaluate(sides) == [0, 0, 0], place
+        assert page.evaluate(sides) == [0, 0, 0], fragment
         if button:
             page.get_by_role("dialog").get_by_role("button", name="Close").click()
 
@@ -202,9 +202,9 @@ def test_one_long_name_hides_no_column(member, browser):
     name = "n" * 200
     session = member.call("sessions:create", ttl_ms=600_000, name=name)["id"]
     member.call("locks:acquire", name=name, session=session)
-    for place in ("locks", thing("locks", "lock", name)):
-        page = browser.open(member.url, place)
+    for fragment in ("locks", details_url("locks", "lock", name)):
+        page = browser.open(member.url, fragment)
         page.locator("#locks").wait_for()
         table = page.locator(".table", has=page.locator("#locks"))
-        # Both are rounded, so they may differ by one pixel.
-        assert table.evaluate("table => table.scrollWidth - table.clientWidth") <= 1, place
+        # Both widths are rounded, so they may differ by one pixel.
+        assert table.evaluate("table => table.scrollWidth - table.clientWidth") <= 1, fragment

@@ -1,6 +1,6 @@
 """A small web shop that uses every feature, so that the page has something to show.
 
-Tests only read these things. A test that changes something creates its own.
+Tests only read these objects. A test that changes something creates its own.
 """
 
 import itertools
@@ -174,8 +174,8 @@ def services(shop):
             if health == "DRAINING":
                 shop.call("services:drain", service=service, instance=name)
             else:
-                why = {"WARNING": "slow: 900 ms", "CRITICAL": "no response of the database"}.get(health, "")
-                shop.call("services:heartbeat", service=service, instance=name, health=health, why=why)
+                reason = {"WARNING": "slow: 900 ms", "CRITICAL": "no response of the database"}.get(health, "")
+                shop.call("services:heartbeat", service=service, instance=name, health=health, why=reason)
 
 
 def data(shop):

@@ -29,7 +29,7 @@ def ip(line):
     return subprocess.run(f"ip {line}", shell=True, capture_output=True, text=True)
 
 
-def figures(member):
+def connection_stats(member):
     """Open connections and streams, by the member's metrics. One connection is that of this request."""
     return member.metric("client_connections"), member.metric("watch_streams")
 
@@ -82,8 +82,8 @@ def cut_off(member):
     process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
     try:
         assert process.stdout.readline() == "open\n"
-        assert figures(member)[1] == STREAMS
-        # A permanent neighbour entry: packets are still sent, but never answered.
+        assert connection_stats(member)[1] == STREAMS
+        # A permanent neighbour entry: packets are still sent, but get no response.
         hardware = json.loads(ip(f"-j -n {space} link show eth0").stdout)[0]["address"]
         ip(f"neigh replace {network}.2 lladdr {hardware} dev {link} nud permanent")
         ip(f"-n {space} addr del {network}.2/30 dev eth0")

@@ -90,8 +90,8 @@ def kill(process):
     process.wait()
 
 
-def until(what, ask, wanted=True, seconds=180):
-    """Repeats `ask` until it returns `wanted`. A network error counts as another response."""
+def until(description, ask, wanted=True, seconds=180):
+    """Repeats `ask` until it returns `wanted`. A network error counts as a wrong result."""
     began = time.monotonic()
     while True:
         try:
@@ -101,9 +101,9 @@ def until(what, ask, wanted=True, seconds=180):
         except OSError as failed:
             found = failed
         if found == wanted:
-            return print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
+            return print(f"{description}: {time.monotonic() - began:.1f} s", flush=True)
         if time.monotonic() - began > seconds:
-            raise TimeoutError(f"{what}: {found}")
+            raise TimeoutError(f"{description}: {found}")
         time.sleep(0.3)
 
 
@@ -114,8 +114,8 @@ def listens(port):
 
 def http(port, path, body=None, kind="text/plain"):
     request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", body, {"Content-Type": kind})
-    with urllib.request.urlopen(request, timeout=120) as answer:
-        return answer.read().decode()
+    with urllib.request.urlopen(request, timeout=120) as response:
+        return response.read().decode()
 
 
 def expect_numbers(text, count):

@@ -40,14 +40,14 @@ class Replica:
     def run(self):
         self.process = self.setup.start(self.name, ["clickhouse-server", f"--config-file={self.config}"])
 
-    def until(self, what, query, wanted):
+    def until(self, description, query, wanted):
         """Repeats a query until it works, and has this response. The same rows are never inserted twice."""
-        until(f"{what}, at {self.name}", lambda: http(self.http, "/", query.encode()).strip(), wanted)
+        until(f"{description}, at {self.name}", lambda: http(self.http, "/", query.encode()).strip(), wanted)
 
 
-def insert(replica, what, first):
+def insert(replica, description, first):
     rows = ",".join(f"({number})" for number in range(first, first + COUNT))
-    replica.until(what, f"INSERT INTO orders VALUES {rows}", "")
+    replica.until(description, f"INSERT INTO orders VALUES {rows}", "")
 
 
 def main(setup):

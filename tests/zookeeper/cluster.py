@@ -9,7 +9,7 @@ import launch
 
 
 def ask(port, word, timeout=launch.WAIT):
-    """The response to a command of four letters."""
+    """Sends a four-letter command, and returns the response."""
     with socket.create_connection(("127.0.0.1", port), timeout) as it:
         it.sendall(word)
         return it.makefile("rb").read()

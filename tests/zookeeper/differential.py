@@ -5,8 +5,8 @@
 TENURE is the path of the tenure binary, and ZOOKEEPER the directory with the jars of ZooKeeper. To use
 servers that run already, set --zookeeper and --tenure to their addresses.
 
-Each seed is a program of requests on several sessions, some of them sent without waiting for the
-answers before. Sessions end, and connect again while events happen. Transaction ids, times and session
+Each seed is a program of requests on several sessions, some of them sent without waiting for
+earlier responses. Sessions end, and connect again while events happen. Transaction ids, times and session
 ids differ between servers, so they are replaced by the order in which they appear.
 """
 
@@ -25,7 +25,7 @@ from results import run_all
 
 ANYONE = [(31, "world", "anyone")]
 NAMES = ["a", "b", "c"]
-# Java starts faster and uses less of the processors this way.
+# JVM flags for faster startup and lower CPU use.
 LIGHT = ["-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-Xmx400m"]
 NO_FSYNC = "-Dzookeeper.forceSync=no"
 
@@ -79,7 +79,7 @@ class Read:
 
 
 class Names:
-    """Replaces what differs between servers by the order in which it appears."""
+    """Replaces values that differ between servers by their order of appearance."""
 
     def __init__(self):
         self.seen = {}
@@ -123,7 +123,7 @@ class Session:
         self.xid += 1
         self.send(Wire().int(self.xid).int(number) + body)
 
-    def answer(self, shape):
+    def response(self, shape):
         """The next response. Events before it are collected."""
         while True:
             r = Read(self.frame())
@@ -135,18 +135,18 @@ class Session:
             self.open -= 1
             if zxid > 0:
                 self.zxid = zxid
-            shown = error if error else self.shown(r, shape)
+            result = error if error else self.render(r, shape)
             assert r.at == len(r.data), "a response is longer than it should be"
-            return shown
+            return result
 
-    def shown(self, r, shape):
+    def render(self, r, shape):
         if shape == "multi":
             parts = []
             while True:
                 number, over, error = r.int(), r.take("?"), r.int()
                 if over:
                     return parts
-                parts.append((error, r.int()) if number == -1 else (number, self.shown(r, SHAPES[number])))
+                parts.append((error, r.int()) if number == -1 else (number, self.render(r, SHAPES[number])))
         parts = []
         for kind in shape:
             if kind == "b":
@@ -181,7 +181,7 @@ def path(random):
 
 
 def change(random, base):
-    """A change: its number and its body."""
+    """A random write request: its opcode and its body."""
     at = base + path(random)[2:]
     version = random.choice([-1, -1, -1, 0, 1])
     kind = random.choice(["create"] * 6 + ["delete"] * 3 + ["set"] * 4 + ["check"])
@@ -248,27 +248,27 @@ def play(address, seed):
     sessions = [Session(address, names) for _ in range(3)]
     sessions[0].open = 1
     sessions[0].ask(1, Wire().text(base).buffer(b"").acl(ANYONE).int(0))
-    seen.append(sessions[0].answer("b"))
+    seen.append(sessions[0].response("b"))
     for step in range(60):
         which = rng.randrange(3)
         session = sessions[which]
-        what = rng.random()
-        if what < 0.03:
-            # It ends with its ephemeral nodes, and a new one begins.
+        description = rng.random()
+        if description < 0.03:
+            # The session ends with its ephemeral znodes, and a new one begins.
             session.open = 1
             session.ask(-11, Wire())
-            seen.append(("close", which, session.answer("")))
+            seen.append(("close", which, session.response("")))
             sessions[which] = Session(address, names)
-        elif what < 0.08:
+        elif description < 0.08:
             session.socket.close()
             sessions[which] = Session(address, names, old=session)
             seen.append(("again", which, sessions[which].timeout, sessions[which].id == session.id))
-            # While it was away, others may have changed what it watched.
+            # While the session was disconnected, other sessions may have changed what it watched.
             others = [it for it in sessions if it.id != session.id]
             for number, body in [request(rng, base) for _ in range(3)]:
                 others[0].open = 1
                 others[0].ask(number, body)
-                seen.append((step, "meanwhile", number, others[0].answer(SHAPES[number])))
+                seen.append((step, "meanwhile", number, others[0].response(SHAPES[number])))
             body = Wire().long(session.zxid)
             for _ in range(3):
                 paths = sorted({base + path(rng)[2:] for _ in range(3)})
@@ -278,7 +278,7 @@ def play(address, seed):
             session = sessions[which]
             session.open = 1
             session.ask(101, body)
-            seen.append((step, "setWatches", session.answer("")))
+            seen.append((step, "setWatches", session.response("")))
         else:
             requests = [request(rng, base) for _ in range(rng.choice([1, 1, 1, 2, 5]))]
             # In ZooKeeper, requests that follow at once may still see the old ACL.
@@ -288,12 +288,13 @@ def play(address, seed):
             for number, body in requests:
                 session.ask(number, body)
             for number, _ in requests:
-                seen.append((step, which, number, session.answer(SHAPES[number])))
-        # Every session reads the newest state, so it has had all events before.
+                seen.append((step, which, number, session.response(SHAPES[number])))
+        # Every session reads the newest state, which ensures that it has received all earlier
+        # events.
         for at, session in enumerate(sessions):
             session.open = 1
             session.ask(9, Wire().text(base))
-            session.answer("b")
+            session.response("b")
             seen.append((step, at, "events", session.events))
             session.events = []
     for session in sessions:
@@ -315,7 +316,7 @@ class ZooKeeper(Member):
             # Containers are deleted after a time, which would differ between the servers.
             "-Dznode.container.checkIntervalMs=86400000",
             "-cp", f"{os.environ['ZOOKEEPER']}/*", "org.apache.zookeeper.server.ZooKeeperServerMain",
-            # The last two are the length of a tick, and no limit of connections.
+            # The last two arguments are the tick length, and no connection limit.
             str(self.port), self.data, "2000", "0",
         ]
 

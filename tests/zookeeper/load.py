@@ -31,7 +31,7 @@ def frame(number, body, xid=1):
 
 
 class Load:
-    """Clients whose requests are ready bytes."""
+    """Clients that send pre-encoded requests."""
 
     def __init__(self, address, count):
         self.sessions = [Session(address, Names()) for _ in range(count)]
@@ -43,7 +43,7 @@ class Load:
             self.poll.register(fd, select.EPOLLIN)
 
     def frames(self, timeout):
-        """The sockets that have got frames, each with their number of frames and of events."""
+        """The sockets that have received frames, each with its number of frames and of events."""
         for fd, _ in self.poll.poll(timeout):
             socket, unread = self.unread[fd]
             unread += socket.recv(1 << 16)
@@ -58,7 +58,7 @@ class Load:
                 yield socket, frames, events
 
     def run(self, seconds, request, ahead=1):
-        """Answers in this time. Each client has `ahead` open requests."""
+        """Counts the responses within `seconds`. Each client keeps `ahead` requests in flight."""
         for session in self.sessions:
             session.socket.sendall(request * ahead)
         done, until = 0, time.monotonic() + seconds
@@ -73,13 +73,14 @@ class Load:
         while wanted > 0:
             wanted -= sum(frames for _, frames, _ in self.frames(1))
 
-    def watch(self, rounds, look, change, pid):
-        """Every client watches a node, which then changes. Returns the processor time for each part."""
+    def watch(self, rounds, read_request, change, pid):
+        """Every client watches a znode, which then changes. Returns the processor time for each
+        part."""
         for_watches = for_events = 0
         for _ in range(rounds):
             before = busy(pid)
             for session in self.sessions:
-                session.socket.sendall(look)
+                session.socket.sendall(read_request)
             self.receive(len(self.sessions))
             between = busy(pid)
             self.sessions[0].socket.sendall(change)
@@ -101,7 +102,7 @@ def busy(pid):
 
 
 def memory(pid):
-    """MiB."""
+    """The memory use of a process, in MiB."""
     with open(f"/proc/{pid}/status") as it:
         return next(int(line.split()[1]) >> 10 for line in it if line.startswith("VmRSS"))
 
@@ -112,10 +113,10 @@ def measure(address, pid, seconds):
     def create(path):
         session.open = 1
         session.ask(1, Wire().text(path).buffer(DATA).acl(ANYONE).int(0))
-        session.answer("b")
+        session.response("b")
 
     create("/load")
-    look = frame(4, Wire().text("/load").flag(False))
+    read_request = frame(4, Wire().text("/load").flag(False))
     watch = frame(4, Wire().text("/load").flag(True))
     change = frame(5, Wire().text("/load").buffer(DATA).int(-1))
 
@@ -127,11 +128,11 @@ def measure(address, pid, seconds):
         load.close()
         return name, f"{cpu / done * 1e6:.1f} us, {done / took:,.0f}/s"
 
-    for request in (change, look):
+    for request in (change, read_request):
         timed("", 64, lambda load: load.run(seconds, request))
     yield timed("set, 256 bytes, 64 clients", 64, lambda load: load.run(seconds, change))
     yield timed("set, 256 bytes, 256 clients", 256, lambda load: load.run(seconds, change))
-    yield timed("getData, 64 clients", 64, lambda load: load.run(seconds, look))
+    yield timed("getData, 64 clients", 64, lambda load: load.run(seconds, read_request))
     many = Load(address, 1)
     sequential = frame(1, Wire().text("/load/n").buffer(DATA).acl(ANYONE).int(2))
     for _ in range(NODES // 500):
@@ -183,7 +184,7 @@ def failover(cluster):
                 try:
                     session.open = 1
                     session.ask(5, Wire().text("/").buffer(DATA).int(-1))
-                    assert isinstance(session.answer("s"), list)
+                    assert isinstance(session.response("s"), list)
                     break
                 except (EOFError, OSError):
                     time.sleep(0.005)

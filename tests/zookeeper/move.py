@@ -99,7 +99,7 @@ class Client:
 
     def calls(self, requests):
         """The code and the body of each response."""
-        answers = []
+        responses = []
         for at in range(0, len(requests), 300):
             some = requests[at:at + 300]
             self.socket.sendall(b"".join(framed(struct.pack(">ii", 1, number) + body) for number, body in some))
@@ -107,13 +107,13 @@ class Client:
                 frame = read_frame(self.stream)
                 _, zxid, code = struct.unpack_from(">iqi", frame)
                 self.zxid = max(self.zxid, zxid)
-                answers.append((code, frame[16:]))
-        return answers
+                responses.append((code, frame[16:]))
+        return responses
 
     def call(self, number, body):
-        ((code, answer),) = self.calls([(number, body)])
+        ((code, response),) = self.calls([(number, body)])
         assert code == 0, f"request {number} failed with {code}: {bytes(body[:80])}"
-        return answer
+        return response
 
     def create(self, *args, **named):
         return Read(self.call(*creation(*args, **named))).buffer().decode()
@@ -127,7 +127,7 @@ class Client:
 
 
 def tree(address, root="/"):
-    """Everything about all nodes that do not belong to a session."""
+    """The data and metadata of all znodes that are not ephemeral."""
     found, wanted = {}, [root]
     with Client(address) as client:
         while wanted:
@@ -135,7 +135,7 @@ def tree(address, root="/"):
             nodes = client.calls([(GET_DATA, Wire().text(path).flag(False)) for path in paths])
             acls = client.calls([(GET_ACL, Wire().text(path)) for path in paths])
             for path, (code, node), (_, acl) in zip(paths, nodes, acls):
-                # An ephemeral node may have expired.
+                # An ephemeral znode may have expired.
                 if code == -101:
                     continue
                 *times, version, changes, acl_version, owner, _, count, pzxid = struct.unpack(">4q3iq2iq", node[-68:])
@@ -154,7 +154,7 @@ def assert_equal(theirs, ours):
 
 
 class Writers:
-    """Two clients that make all kinds of changes below a node, until the end of the `with`."""
+    """Two clients that make all kinds of changes below a znode, until the `with` block ends."""
 
     def __init__(self, address, root):
         self.root, self.count, self.stopped = root, 0, False
@@ -198,8 +198,8 @@ class Writers:
 
 
 class Proxy:
-    """Sits between the command and ZooKeeper. `before(number, body)` runs before each request is
-    passed on, and may return another number for it."""
+    """A proxy between the migration command and ZooKeeper. `before(number, body)` runs before
+    each request is forwarded, and may return another opcode for it."""
 
     def __init__(self, target):
         self.target, self.before, self.is_cut, self.sockets = target, lambda *_: None, False, []
@@ -217,7 +217,7 @@ class Proxy:
             far = connect(self.target)
             self.sockets.append(near)
             in_background(self.requests, near.makefile("rb"), far)
-            in_background(self.answers, far, near)
+            in_background(self.responses, far, near)
 
     def requests(self, near, far):
         with contextlib.suppress(OSError):
@@ -227,7 +227,7 @@ class Proxy:
                 xid, number = struct.unpack_from(">ii", frame)
                 far.sendall(framed(struct.pack(">ii", xid, self.before(number, frame[8:]) or number) + frame[8:]))
 
-    def answers(self, far, near):
+    def responses(self, far, near):
         with contextlib.suppress(OSError):
             while data := far.recv(1 << 16):
                 near.sendall(data)
@@ -240,7 +240,8 @@ class Proxy:
                 near.shutdown(socket.SHUT_RDWR)
 
     def once(self, number, path, action=lambda: None):
-        """Runs `action` before the next such request. Returns an event that is set then."""
+        """Runs `action` before the next request with this opcode and path. Returns an event that
+        is set then."""
         seen = threading.Event()
 
         def before(their_number, body):
@@ -253,7 +254,7 @@ class Proxy:
 
 
 class Migration:
-    """The command, and the member whose directory it writes."""
+    """The migration command, and the member whose data directory it writes."""
 
     def __init__(self, source, *flags, login=LOGIN, directory=None):
         self.member, self.lines, self.text = Member(), queue.Queue(), ""
@@ -303,7 +304,7 @@ def the_copy_follows_writers_and_a_lost_connection(address):
         client.create("/zookeeper/quota/live")
         client.create("/zookeeper/quota/live/zookeeper_limits", b"count=100000,bytes=-1")
         client.create("/many")
-        # A comparison needs several requests for these.
+        # Comparing these znodes takes several requests.
         client.calls([multi([creation("/many/n", bytes(1500), flags=SEQUENTIAL)] * 100)] * 20)
     proxy = Proxy(address)
     with contextlib.ExitStack() as running:
@@ -317,17 +318,18 @@ def the_copy_follows_writers_and_a_lost_connection(address):
             writers.await_more()
             proxy.is_cut = False
             move.await_line("connected again")
-            # It pings once the comparison has ended. From then on, only the watch finds changes.
+            # The command pings once the comparison has ended. From then on, only the watch finds
+            # changes.
             until(proxy.once(PING, "").is_set, "a ping")
             writers.await_more()
         client = running.enter_context(Client(address))
         seen = proxy.once(GET_ACL, "/locks")
         client.create("/locks")
-        # The next comparison would find it too, after a minute.
+        # The next comparison would also find the znode, but only after a minute.
         until(seen.is_set, "the watch to find a new node", seconds=50)
         for _ in range(3):
             client.create("/locks/lock-", flags=EPHEMERAL | SEQUENTIAL)
-        # No event reports these two. The second comes after its node was compared.
+        # No event reports these two changes. The second happens after its znode was compared.
         client.call(SET_ACL, Wire().text("/many/n0000001500").acl(ONLY_ANN).int(-1))
         late = Wire().text("/empty").acl(ONLY_ANN).int(-1)
         seen = proxy.once(MULTI_READ, "/secret", lambda: client.call(SET_ACL, late))
@@ -352,7 +354,7 @@ def a_zookeeper_without_recursive_watches_is_compared_instead(address):
         for path in ["/shared", "/shared/old", "/shared/other"]:
             client.create(path)
     proxy, closed = Proxy(address), reserve_port()
-    # ZooKeeper treats these numbers as an older release treats the real ones.
+    # ZooKeeper rejects these shifted opcodes, just as an older release rejects the real ones.
     proxy.before = lambda number, _: number + 1000 if number in (ADD_WATCH, MULTI_READ) else None
     with Writers(address, "/shared/other"), contextlib.ExitStack() as running:
         with Writers(address, "/shared/old") as writers:
@@ -375,7 +377,7 @@ def what_the_login_cannot_read_is_never_skipped(address):
         client.create("/private")
         with Migration(f"{address}/private", "--follow", login=None) as move:
             move.await_line("press Ctrl-C to switch")
-            # The first node fires no event. The second makes the copy read their parent again.
+            # The first znode fires no event. The second makes the copy read their parent again.
             client.create("/private/hidden", acl=ONLY_ANN)
             client.create("/private/open")
             move.interrupt()
@@ -390,7 +392,7 @@ def a_write_after_the_comparison_is_reported(address):
     proxy = Proxy(address)
     with Client(address) as client:
         client.create("/late")
-        # The list of quotas is the last thing that the command reads.
+        # The command reads the list of quotas last.
         proxy.once(GET_CHILDREN, "/zookeeper", lambda: client.set("/late", b"1"))
         with Migration(f"{proxy.address}/late") as move:
             move.ends(0, "lacks a later change of\n/late")
@@ -516,7 +518,7 @@ def main():
     if nodes:
         patience += nodes // 2000
         tests = [(a_client_that_never_stops_prevents_the_switch,), (a_large_tree_moves, nodes)]
-    # Otherwise ZooKeeper refuses ACLs for SASL.
+    # Without this provider, ZooKeeper refuses SASL ACLs.
     provider = "org.apache.zookeeper.server.auth.SASLAuthenticationProvider"
     with ZooKeeper(f"-Dzookeeper.authProvider.1={provider}", *([] if nodes else [*LIGHT, NO_FSYNC])) as real:
         run_all([

@@ -1,4 +1,5 @@
-"""A crowd of clients hurts no other client. These tests need a release build, in TENURE."""
+"""Large numbers of clients do not slow down other clients. These tests need a release build, in
+TENURE."""
 
 import resource
 import threading
@@ -7,14 +8,15 @@ from contextlib import contextmanager
 
 from load import frame, memory
 from launch import until
-from test_promises import PING, Client, Wire, create, exists, figure, multi, put, start  # noqa: F401
+from test_promises import PING, Client, Wire, create, exists, mntr_value, multi, put, start  # noqa: F401
 
 resource.setrlimit(resource.RLIMIT_NOFILE, resource.getrlimit(resource.RLIMIT_NOFILE)[1:] * 2)
 
 
 @contextmanager
 def beside(client, request, limit):
-    """Another client repeats a request meanwhile, and each is answered within `limit` seconds."""
+    """During the block, another client repeats a request, and each must get a response within
+    `limit` seconds."""
     times, is_over = [], threading.Event()
 
     def repeat():
@@ -43,7 +45,7 @@ def plant(client, count):
 
 
 def read_and_watch(clients, paths):
-    """All clients at once. Each response has 122 bytes."""
+    """Reads and watches the paths from all clients at once. Each response has 122 bytes."""
     for at in range(0, len(paths), 1_000):
         requests = b"".join(frame(4, Wire().text(path).flag(True)) for path in paths[at:at + 1_000])
         for client in clients:
@@ -58,11 +60,11 @@ def test_ten_million_watches_fit_in_a_gibibyte(start):
     paths, clients = plant(other, 10_000), [Client(member) for _ in range(1_000)]
     with beside(other, PING, 2):
         read_and_watch(clients, paths)
-        until(lambda: figure(member, "watch_count") == 10_000_000)
+        until(lambda: mntr_value(member, "watch_count") == 10_000_000)
         used = memory(member.process.pid)
         for client in clients:
             client.close()
-        until(lambda: figure(member, "watch_count") == 0)
+        until(lambda: mntr_value(member, "watch_count") == 0)
         time.sleep(2)
     print(f"ten million watches: {used} MiB")
     assert used < 1_024

@@ -105,18 +105,18 @@ class Client:
             self.zxid = zxid
         return xid, code
 
-    def answer(self):
+    def response(self):
         while (frame := self.next())[0] == -1:
             pass
         return frame[1]
 
     def call(self, request):
         self.send(request)
-        return self.answer()
+        return self.response()
 
     def must(self, *requests):
         self.send(*requests)
-        assert [self.answer() for _ in requests] == [0] * len(requests)
+        assert [self.response() for _ in requests] == [0] * len(requests)
 
     def close(self):
         self.file.close()
@@ -124,11 +124,11 @@ class Client:
 
     def assert_closed(self):
         with pytest.raises(CLOSED):
-            self.answer()
+            self.response()
 
 
 class PatientMember(Member):
-    """Its sessions outlast a slow test, although `Client` sends no pings."""
+    """A member whose sessions outlast a slow test, although `Client` sends no pings."""
 
     DEFAULTS = {"--zookeeper-max-session-timeout": "10m"}
 
@@ -148,7 +148,7 @@ def start():
         yield start
 
 
-def figure(member, name):
+def mntr_value(member, name):
     return int(re.search(rf"zk_{name}\t(\d+)", ask(member.port, b"mntr").decode())[1])
 
 
@@ -164,8 +164,9 @@ def logged(member, pattern):
 # ---- Order and events
 
 
-def test_an_event_comes_after_the_answer_that_set_its_watch_and_before_the_change_is_shown(start):
-    """Otherwise the client drops the event. The ping goes to the leader, and the read does not."""
+def test_an_event_arrives_after_the_watch_response_and_before_the_change_is_visible(start):
+    """A client drops an event that arrives before that response. The ping goes to the leader,
+    and the read does not."""
     cluster = start(3)
     writer, reader, is_over = Client(cluster.leader()), Client(cluster.followers()[0]), threading.Event()
     writer.must(create("/a", b"0"))
@@ -192,10 +193,10 @@ def test_an_event_comes_after_the_answer_that_set_its_watch_and_before_the_chang
 
 
 def test_a_member_of_three_is_never_standalone(start):
-    """Scripts that wait for a new cluster look at the mode."""
+    """Scripts that wait for a new cluster check the mode."""
     cluster, modes = start(3, wait=False), set()
     deadline = time.monotonic() + WAIT
-    # Without pauses, because the wrong mode would not last long.
+    # Poll without pauses, because a wrong mode would not last long.
     while b"Mode: leader" not in modes and time.monotonic() < deadline:
         for member in cluster:
             with contextlib.suppress(OSError):
@@ -235,12 +236,12 @@ def test_no_event_is_lost_wherever_the_connection_is_cut(start):
                 reader.next()
             waiting = [path for path in waiting if (CHANGED, path) not in reader.events]
             if attempt == 0:
-                assert [writer.answer() for _ in paths] == [0] * 20
+                assert [writer.response() for _ in paths] == [0] * 20
             reader.close()
             reader = Client(rng.choice(cluster.members), reader)
-            # Clients send many watches in pieces. The first piece here has no event.
+            # Clients split many watches across requests. The first request here triggers no event.
             reader.send(set_watches(reader.zxid, []), set_watches(reader.zxid, waiting))
-        assert [reader.answer(), reader.answer()] == [0, 0]
+        assert [reader.response(), reader.response()] == [0, 0]
         assert reader.events == [(CHANGED, path) for path in waiting]
         reader.events.clear()
 
@@ -322,7 +323,7 @@ def test_a_clock_that_jumps_ends_no_session_early_or_late(start, tmp_path, monke
     assert time.monotonic() - began > 8
 
 
-def test_a_client_that_comes_from_another_cluster_hears_expired(start):
+def test_a_client_from_another_cluster_gets_session_expired(start):
     member = start()[0]
     old = Client(member)
     old.zxid, old.id = 1 << 40, old.id ^ 1
@@ -364,7 +365,7 @@ def test_a_member_that_wakes_up_does_not_take_a_session_back(start, hangs_up):
     with contextlib.suppress(ValueError, *CLOSED):
         late.connected()
     until(stalled.is_ready)
-    # These writes pass through the member after the late connection has.
+    # These writes pass through the member after the request of the late connection.
     witness = Client(stalled)
     for _ in range(20):
         witness.must(put("/"))
@@ -398,7 +399,7 @@ def test_nodes_of_clients_that_are_gone_end_one_timeout_after_a_restart(start):
     assert time.monotonic() - began > 6
 
 
-def test_a_leader_without_a_majority_answers_no_sync_and_no_ping(start):
+def test_a_leader_without_a_majority_does_not_respond_to_sync_or_ping(start):
     cluster = start(3, election_timeout="3s")
     leader, others = cluster.leader(), cluster.followers()
     syncing, pinging, idle = (Client(leader) for _ in range(3))
@@ -411,7 +412,7 @@ def test_a_leader_without_a_majority_answers_no_sync_and_no_ping(start):
     with pytest.raises(CLOSED):
         Client(leader)
     until(lambda: b"not currently serving" in ask(leader.port, b"srvr"))
-    # It serves as soon as it says so.
+    # The cluster must serve as soon as it reports that it is ready.
     cluster.start()
     Client(leader).must(PING, PING)
 
@@ -428,10 +429,10 @@ def test_a_member_that_returns_gets_clients_again(start):
     clients = [(Client(member), member) for member in cluster for _ in range(10)]
     for n, (client, _) in enumerate(clients):
         client.must(create(f"/n{n}", flags=EPHEMERAL))
-    # Members look at each other once a second. They must see it before it leaves, and miss it
-    # before its clients arrive.
-    for member, uptime in [(it, figure(it, "uptime")) for it in others]:
-        until(lambda: figure(member, "uptime") > uptime + 2_000)
+    # Members check each other once a second. They must see this member before it stops, and notice
+    # its absence before its clients arrive.
+    for member, uptime in [(it, mntr_value(it, "uptime")) for it in others]:
+        until(lambda: mntr_value(member, "uptime") > uptime + 2_000)
     away.kill()
     for member in others:
         until(lambda: not next(it["connected"] for it in member.status()["members"] if it["name"] == away.name))
@@ -450,7 +451,7 @@ def test_a_member_that_returns_gets_clients_again(start):
         return sum(member is away for _, member in clients) >= 8
 
     until(has_its_share, seconds=2 * WAIT)
-    # Not one of the clients, because more of them may be sent away.
+    # Use a new client, because more of the existing ones may be disconnected for rebalancing.
     Client(away).must(*[exists(f"/n{n}") for n in range(30)])
 
 
@@ -463,7 +464,7 @@ def test_a_write_over_the_limit_is_refused_alone(start):
     client.must(create("/a", flags=EPHEMERAL), get("/a", watch=True), put("/a", fits))
     assert client.events == [(CHANGED, "/a")]
     client.send(put("/a", fits + bytes(21)), put("/a", bytes(4_000_000)), put("/a"))
-    assert [client.answer() for _ in range(3)] == [-8, -8, 0]
+    assert [client.response() for _ in range(3)] == [-8, -8, 0]
     logged(member, r"1048596 bytes to /a: the limit is 1048575.*127\.0\.0\.1:")
     larger = Client(start(1, "--max-request-bytes", "4MiB")[0])
     larger.must(create("/a", bytes(3_000_000)), get("/a"))
@@ -487,11 +488,11 @@ def test_clients_that_ask_for_much_and_read_nothing_take_little_memory(start):
         it.send(*[get("/a")] * 900)
     for _ in range(100):
         client.must(put("/a", bytes(1_000_000)))
-        # The member closes a connection that takes nothing for 20 seconds.
-        assert greedy[0].answer() == 0
+        # The member closes a connection that reads nothing for 20 seconds.
+        assert greedy[0].response() == 0
     assert memory(member.process.pid) - before < 300
     assert client.call(multi([get("/a")] * 10_000, 22)) == -8
-    assert [greedy[0].answer() for _ in range(800)] == [0] * 800
+    assert [greedy[0].response() for _ in range(800)] == [0] * 800
 
 
 def test_watches_have_a_limit_and_end_with_their_connection(start):
@@ -502,7 +503,7 @@ def test_watches_have_a_limit_and_end_with_their_connection(start):
         for n in range(100):
             greedy.call(exists(f"/{n:0500000}", watch=True))
     assert "--memory-buffer-limit" in logged(member, "closed the connection.*\n")
-    until(lambda: figure(member, "watch_count") == 1)
+    until(lambda: mntr_value(member, "watch_count") == 1)
 
 
 def test_when_memory_is_full_clients_can_still_read_and_delete(start):
@@ -530,7 +531,7 @@ def test_connections_are_counted_for_each_address(start):
     Client(member).must(PING)
 
 
-# ---- Clients and tools as they are
+# ---- Unmodified clients and tools
 
 
 def test_any_number_may_be_an_xid(start):
@@ -541,7 +542,7 @@ def test_any_number_may_be_an_xid(start):
         assert client.next() == (xid, 0)
 
 
-def test_probes_and_exporters_are_answered_and_leave_no_trace(start):
+def test_probes_and_exporters_get_responses_and_leave_no_trace(start):
     member = start()[0]
     Client(member).must(PING)
     before = len(member.log())
@@ -550,7 +551,7 @@ def test_probes_and_exporters_are_answered_and_leave_no_trace(start):
     assert ask(member.port, b"ruok\n") == b"imok"
     assert b"not in the whitelist" in ask(member.port, b"wchp")
     assert all(re.fullmatch(r"zk_\w+\t[\w.-]+", line) for line in ask(member.port, b"mntr").decode().splitlines())
-    assert figure(member, "znode_count") == 4
+    assert mntr_value(member, "znode_count") == 4
     # The log is written in order, so this line comes after any line about the probes.
     Client(member, timeout=700_000)
     logged(member, "700000 ms")
@@ -568,7 +569,7 @@ def test_bad_input_gets_a_code_or_closes_only_its_connection(start):
     assert [client.call(it) for it in [*wrong, (16, b""), put("/zookeeper/config")]] == [-5, -5, -8, -8, -114, -6, -102]
     for request, code in [((999, b""), -6), ((100, Wire().int(0).text("magic").buffer(b"")), -115)]:
         client.send(put("/mine"), request, delete("/mine"))
-        assert [client.answer(), client.answer()] == [0, code]
+        assert [client.response(), client.response()] == [0, code]
         client.assert_closed()
         client = Client(member, client)
     for frame in (Wire().int(-2), Wire().int(5 << 20), Wire().buffer(b"abc")):
@@ -578,7 +579,7 @@ def test_bad_input_gets_a_code_or_closes_only_its_connection(start):
     client.must(exists("/mine"))
 
 
-# ---- Who gets in
+# ---- Access control
 
 
 def test_certificates_users_and_the_audit_log_apply_to_this_port(start, tmp_path):

@@ -1,4 +1,4 @@
-// The tour: lists the stories, starts one, and shows each picture that the server sends of it.
+// The tour: lists the stories, runs one, and displays the diagrams that the server streams for it.
 //
 // This is a plain script, because a browser sends `Origin` for a module, and a member behind a
 // proxy may refuse that.
@@ -8,9 +8,12 @@
 const PACE = 650;
 const main = document.querySelector("main");
 const pause = ms => new Promise(resolve => setTimeout(resolve, ms));
-/** Stops the story that runs. */
+/** Aborts the running story. */
 let running = new AbortController();
-/** The story that the user has clicked. An address alone starts none: any site can link to it. */
+/**
+ * The story that the user clicked. A URL alone never starts a story, because any site can link to
+ * it.
+ */
 let clicked = null;
 
 function element(tag, attributes, ...children) {
@@ -20,7 +23,7 @@ function element(tag, attributes, ...children) {
   return made;
 }
 
-/** Turns the `commands` in a text into code. */
+/** Renders the backquoted parts of a text as code. */
 const withCode = text => text.split("`").map((part, at) => (at % 2 ? element("code", {}, part) : part));
 
 function link(story, ...children) {
@@ -46,11 +49,11 @@ function contents(groups) {
   ];
 }
 
-/** A command that a click copies. */
+/** A button that copies a command when clicked. */
 function command(text) {
   const button = element("button", { class: "copy", title: "Copy" }, text);
   button.onclick = async () => {
-    // Without TLS, only pages of this machine may use the clipboard.
+    // Without TLS, only pages served from localhost may use the clipboard.
     if (!navigator.clipboard) return getSelection().selectAllChildren(button);
     await navigator.clipboard.writeText(text);
     button.classList.add("copied");
@@ -72,50 +75,50 @@ function rule(story, next) {
   );
 }
 
-/** Adds an act to `parent`. Returns a function that shows an event of it. */
+/** Adds an act to `parent`. Returns a function that renders one of the act's events. */
 function addAct(parent, act) {
-  const figure = element("figure", { tabindex: 0, "aria-label": act.says });
+  const diagram = element("figure", { tabindex: 0, "aria-label": act.says });
   const steps = element("ol", {});
   const badge = element("span", { class: act.guarded ? "with" : "without" }, act.heading);
-  const section = element("section", { class: "act" }, element("h2", {}, badge, " ", act.says), figure);
+  const section = element("section", { class: "act" }, element("h2", {}, badge, " ", act.says), diagram);
   parent.append(section);
-  // The names of the lanes stay in sight while the picture scrolls.
+  // Keep the lane names visible while the diagram scrolls.
   const pinNames = () => {
-    const picture = figure.firstChild;
-    const shift = (figure.scrollLeft * picture.viewBox.baseVal.width) / picture.clientWidth;
+    const picture = diagram.firstChild;
+    const shift = (diagram.scrollLeft * picture.viewBox.baseVal.width) / picture.clientWidth;
     picture.querySelector(".names").setAttribute("transform", `translate(${shift || 0})`);
   };
-  figure.onscroll = pinNames;
+  diagram.onscroll = pinNames;
   return ({ picture, step, line, ending }) => {
     if (ending) {
       const numbers = ending.numbers.flatMap(([name, value]) => [element("dt", {}, name), element("dd", {}, value)]);
       const says = element("p", { class: `state ${ending.damage ? "wrong" : "done"}`, role: "status" }, ending.says);
-      if (figure.scrollLeft) section.append(element("small", {}, "Scroll the picture back to see its beginning."));
+      if (diagram.scrollLeft) section.append(element("small", {}, "Scroll the picture back to see its beginning."));
       section.append(says, element("dl", { class: "facts" }, numbers));
       return section.append(element("details", {}, element("summary", {}, "The steps as text"), steps));
     }
-    // An act starts again if its failure did not happen.
+    // The server restarts an act if the failure that it demonstrates did not occur.
     if (step === 0) steps.replaceChildren();
     steps.append(element("li", {}, line));
     const drawn = new DOMParser().parseFromString(picture, "image/svg+xml").documentElement;
     drawn.style.setProperty("--width", `${drawn.getAttribute("width")}px`);
     drawn.querySelector(`[data-step="${step}"]`).classList.add("new");
-    figure.replaceChildren(drawn);
-    figure.scrollLeft = figure.scrollWidth;
+    diagram.replaceChildren(drawn);
+    diagram.scrollLeft = diagram.scrollWidth;
     pinNames();
   };
 }
 
 /** Starts a story when no other is running, and yields its events. */
 async function* events(story, signal, status) {
-  let answer;
-  while ((answer = await fetch(`./${story.name}`, { method: "POST", signal })).status === 409) {
+  let response;
+  while ((response = await fetch(`./${story.name}`, { method: "POST", signal })).status === 409) {
     status.textContent = "Another story is running. This one starts when it has ended.";
     await pause(500);
   }
-  if (!answer.ok) throw new Error(await answer.text());
+  if (!response.ok) throw new Error(await response.text());
   status.textContent = "Running…";
-  const reader = answer.body.pipeThrough(new TextDecoderStream()).getReader();
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
   for (let rest = "", piece; !(piece = await reader.read()).done; ) {
     const lines = (rest + piece.value).split("\n");
     rest = lines.pop();
@@ -148,7 +151,7 @@ function chapter(story, group, next) {
       status.textContent = ended.skipped ? `This story cannot run here: ${ended.skipped}.` : "";
     } catch (error) {
       status.className = "refusal";
-      status.replaceChildren(...withCode(error instanceof TypeError ? "The server does not answer." : error.message));
+      status.replaceChildren(...withCode(error instanceof TypeError ? "The server is not responding." : error.message));
     }
     acts.querySelectorAll(".act:has(figure:empty)").forEach(act => act.remove());
     acts.append(rule(story, next));
@@ -180,7 +183,7 @@ function show(groups) {
 }
 
 fetch("./stories.json")
-  .then(answer => answer.json())
+  .then(response => response.json())
   .then(
     groups => {
       addEventListener("hashchange", () => show(groups));

@@ -28,7 +28,7 @@ helm.sh/chart: {{ printf "%s-%s" .Chart.Name .Chart.Version | replace "+" "_" }}
 {{ .Values.backup.claim | default (printf "%s-backup" (include "tenure.name" .)) }}
 {{- end }}
 
-{{/* What a process of the image may do: nothing but its work. */}}
+{{/* The security context of all containers, with minimal privileges. */}}
 {{- define "tenure.confined" -}}
 allowPrivilegeEscalation: false
 readOnlyRootFilesystem: true

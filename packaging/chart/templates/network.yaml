@@ -1,5 +1,5 @@
 {{- $name := include "tenure.name" . }}
-# For clients: only members that are ready.
+# The client service, which routes only to ready members.
 apiVersion: v1
 kind: Service
 metadata:
@@ -9,7 +9,7 @@ spec:
   selector: {{- include "tenure.selector" . | nindent 4 }}
   ports: [{name: client, port: 2379, targetPort: client}]
 ---
-# For members: a name for each, even before it is ready.
+# The peer service, which gives each member a DNS name even before it is ready.
 apiVersion: v1
 kind: Service
 metadata:

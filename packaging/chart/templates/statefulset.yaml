@@ -52,11 +52,11 @@ spec:
     metadata:
       labels: {{- include "tenure.selector" . | nindent 8 }}
     spec:
-      # For a release named `tenure`, these variables would look like settings of the member.
+      # For a release named `tenure`, service link variables would be mistaken for member settings.
       enableServiceLinks: false
       automountServiceAccountToken: false
-      # After SIGTERM, a leader hands over and the member closes its directory, within 10 s. It stays a
-      # member of the cluster: no hook removes it.
+      # After SIGTERM, a leader transfers leadership and the member closes its data directory,
+      # within 10 s. It stays a member of the cluster: no hook removes it.
       terminationGracePeriodSeconds: 30
       securityContext: {{- include "tenure.user" . | nindent 8 }}
       {{- with .Values.pod }}
@@ -94,7 +94,7 @@ spec:
           args:
             - serve
             - --name=$(POD)
-            # The volume itself belongs to root.
+            # Use a subdirectory, because the volume itself belongs to root.
             - --data-dir=/data/tenure
             - --listen=0.0.0.0:2379
             - --advertise=$(POD).{{ $peers }}:2379

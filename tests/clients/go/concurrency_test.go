@@ -131,7 +131,7 @@ func TestMutexGivesUpWaiting(t *testing.T) {
 	if err := concurrency.NewMutex(session(t, client, 30), prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)
 	}
-	// The caller gives up as soon as it waits, which it does with a watch.
+	// Cancel the call as soon as it starts to wait, which shows as a new watch.
 	short, cancel := context.WithCancel(ctx)
 	defer cancel()
 	impatient := connect(t, serverAddr, grpc.WithChainStreamInterceptor(

@@ -37,7 +37,7 @@ func TestReflectionLists(t *testing.T) {
 	stream := must[grpc_reflection_v1.ServerReflection_ServerReflectionInfoClient](t)(
 		grpc_reflection_v1.NewServerReflectionClient(client.ActiveConnection()).ServerReflectionInfo(ctx))
 	request := &grpc_reflection_v1.ServerReflectionRequest{MessageRequest: &grpc_reflection_v1.ServerReflectionRequest_ListServices{}}
-	// A server without the service may have already ended the stream. The response says why.
+	// A server without the service may have already ended the stream. Recv then returns the reason.
 	if err := stream.Send(request); err != nil && err != io.EOF {
 		t.Fatal(err)
 	}
@@ -91,7 +91,7 @@ func TestSilentAndNonsenseConnections(t *testing.T) {
 		defer conn.Close()
 		switch i % 4 {
 		case 1:
-			_, _ = conn.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")) // and then nothing
+			_, _ = conn.Write([]byte("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n")) // an HTTP/2 preface, then silence
 		case 2:
 			_, _ = conn.Write([]byte("\x00\xff nonsense \r\n\r\n"))
 		case 3:

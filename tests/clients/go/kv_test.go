@@ -46,7 +46,7 @@ func TestKVRangeOptions(t *testing.T) {
 	for i := range 10 {
 		put(t, ctx, client, fmt.Sprintf("%s%d", prefix, i), strings.Repeat("v", 10-i))
 	}
-	check := func(what, expected string, opts ...clientv3.OpOption) {
+	check := func(description, expected string, opts ...clientv3.OpOption) {
 		t.Helper()
 		got := must[*clientv3.GetResponse](t)(client.Get(ctx, prefix, append([]clientv3.OpOption{clientv3.WithPrefix()}, opts...)...))
 		names := ""
@@ -54,7 +54,7 @@ func TestKVRangeOptions(t *testing.T) {
 			names += strings.TrimPrefix(string(kv.Key), prefix)
 		}
 		if text := fmt.Sprintf("%s of %d more=%v", names, got.Count, got.More); text != expected {
-			t.Errorf("%s: %q, expected %q", what, text, expected)
+			t.Errorf("%s: %q, expected %q", description, text, expected)
 		}
 	}
 	check("prefix", "0123456789 of 10 more=false")
@@ -73,10 +73,10 @@ func TestKVRangeOptions(t *testing.T) {
 func TestKVErrorsAreRecognised(t *testing.T) {
 	client, prefix, ctx := start(t)
 	revision := put(t, ctx, client, prefix+"k", "v")
-	check := func(what string, err, expected error) {
+	check := func(description string, err, expected error) {
 		t.Helper()
 		if !errors.Is(err, expected) {
-			t.Errorf("%s: %v, expected %v", what, err, expected)
+			t.Errorf("%s: %v, expected %v", description, err, expected)
 		}
 	}
 	_, err := client.Get(ctx, prefix, clientv3.WithRev(revision+1_000_000))

@@ -64,7 +64,7 @@ func TestLeaseTimeToLiveWithKeys(t *testing.T) {
 	lease := must[*clientv3.LeaseGrantResponse](t)(client.Grant(ctx, 3600))
 	put(t, ctx, client, prefix+"a", "", clientv3.WithLease(lease.ID))
 	put(t, ctx, client, prefix+"b", "", clientv3.WithLease(lease.ID))
-	put(t, ctx, client, prefix+"a", "") // detaches
+	put(t, ctx, client, prefix+"a", "") // detaches the key from its lease
 	state := must[*clientv3.LeaseTimeToLiveResponse](t)(client.TimeToLive(ctx, lease.ID, clientv3.WithAttachedKeys()))
 	if state.GrantedTTL != 3600 || state.TTL < 3400 || len(state.Keys) != 1 || string(state.Keys[0]) != prefix+"b" {
 		t.Fatalf("%+v", state)

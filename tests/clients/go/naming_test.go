@@ -35,7 +35,7 @@ func TestNaming(t *testing.T) {
 		security = credentials.NewTLS(access.TLS)
 	}
 	find := must[gresolver.Builder](t)(resolver.NewBuilder(client))
-	// Otherwise, requests and certificates would have to contain the name of the service.
+	// Override the authority, or requests and certificates would have to contain the service name.
 	conn := must[*grpc.ClientConn](t)(grpc.NewClient("etcd:///"+service, grpc.WithResolvers(find), grpc.WithTransportCredentials(security), grpc.WithAuthority("localhost")))
 	defer conn.Close()
 	must[*grpc_health_v1.HealthCheckResponse](t)(grpc_health_v1.NewHealthClient(conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{}, grpc.WaitForReady(true)))

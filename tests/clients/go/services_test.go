@@ -114,7 +114,7 @@ func TestElectionService(t *testing.T) {
 	}
 }
 
-// The gateway has both services, too.
+// The JSON gateway also serves the lock and election services.
 func TestLockServiceAsJSON(t *testing.T) {
 	if access.Username != "" {
 		t.Skip("the client of the gateway in ../python logs in")
@@ -122,12 +122,12 @@ func TestLockServiceAsJSON(t *testing.T) {
 	_, prefix, ctx := start(t)
 	asked := must[[]byte](t)(json.Marshal(map[string][]byte{"name": []byte(prefix + "j")}))
 	request := must[*http.Request](t)(http.NewRequestWithContext(ctx, "POST", "http://"+serverAddr+"/v3/lock/lock", bytes.NewReader(asked)))
-	answer := must[*http.Response](t)(http.DefaultClient.Do(request))
-	defer answer.Body.Close()
+	response := must[*http.Response](t)(http.DefaultClient.Do(request))
+	defer response.Body.Close()
 	var held struct {
 		Key []byte `json:"key"`
 	}
-	if err := json.NewDecoder(answer.Body).Decode(&held); err != nil || !strings.HasPrefix(string(held.Key), prefix+"j/") {
-		t.Fatalf("%s %q %v", answer.Status, held.Key, err)
+	if err := json.NewDecoder(response.Body).Decode(&held); err != nil || !strings.HasPrefix(string(held.Key), prefix+"j/") {
+		t.Fatalf("%s %q %v", response.Status, held.Key, err)
 	}
 }

@@ -78,7 +78,7 @@ func TestWatchResumesAfterReconnect(t *testing.T) {
 				p.cut()
 			}
 			if _, err := client.Put(ctx, prefix+"k", fmt.Sprint(i)); err != nil {
-				return // the number of events will show this
+				return // the check of the event count reports this failure
 			}
 		}
 	}()
@@ -116,7 +116,7 @@ func TestWatchRequestProgress(t *testing.T) {
 	client, prefix, ctx := start(t)
 	watch := client.Watch(ctx, prefix, clientv3.WithPrefix(), clientv3.WithCreatedNotify())
 	if resp := <-watch; !resp.Created {
-		t.Fatalf("expected the created answer, got %v", resp)
+		t.Fatalf("expected the created response, got %v", resp)
 	}
 	for i := range 20 {
 		written := put(t, ctx, client, prefix+"k", fmt.Sprint(i))
@@ -142,7 +142,7 @@ func TestWatchRequestProgress(t *testing.T) {
 					t.Fatal(err)
 				}
 			case <-ctx.Done():
-				t.Fatal("no progress answer")
+				t.Fatal("no progress response")
 			}
 		}
 	}
@@ -207,7 +207,7 @@ func drained(watch clientv3.WatchChan) <-chan struct{} {
 
 // If a client stops reading its watch, this must not delay writers or other watchers, and it must
 // not lose events.
-func TestSlowWatcherDelaysNobody(t *testing.T) {
+func TestSlowWatcherDoesNotDelayOthers(t *testing.T) {
 	client, prefix, ctx := start(t)
 	conn := connect(t, serverAddr, grpc.WithInitialWindowSize(65535), grpc.WithInitialConnWindowSize(65535)).ActiveConnection()
 	slow := must[pb.Watch_WatchClient](t)(pb.NewWatchClient(conn).Watch(ctx, grpc.MaxCallRecvMsgSize(1<<30)))

@@ -146,15 +146,15 @@ public class Jetcd {
         BlockingQueue<WatchEvent> deleted = new LinkedBlockingQueue<>();
         CompletableFuture<Void> created = new CompletableFuture<>();
         BlockingQueue<Boolean> progress = new LinkedBlockingQueue<>();
-        try (Watch.Watcher one = etcd.getWatchClient().watch(bytes(prefix), all, answer -> {
-                if (answer.isProgressNotify()) {
+        try (Watch.Watcher one = etcd.getWatchClient().watch(bytes(prefix), all, response -> {
+                if (response.isProgressNotify()) {
                     progress.add(true);
                 }
-                events.addAll(answer.getEvents());
+                events.addAll(response.getEvents());
             });
-            Watch.Watcher two = etcd.getWatchClient().watch(bytes(prefix + "k"), deletes, answer -> {
+            Watch.Watcher two = etcd.getWatchClient().watch(bytes(prefix + "k"), deletes, response -> {
                 created.complete(null);
-                deleted.addAll(answer.getEvents());
+                deleted.addAll(response.getEvents());
             })) {
             ok(created);
             ok(kv.put(bytes(prefix + "k"), bytes("2")));
@@ -179,7 +179,7 @@ public class Jetcd {
         catchUp();
         CompletableFuture<Void> ended = new CompletableFuture<>();
         try (Watch.Watcher old = etcd.getWatchClient().watch(bytes(prefix + "k"), WatchOption.builder().withRevision(first).build(),
-                Watch.listener(answer -> { }, ended::completeExceptionally))) {
+                Watch.listener(response -> { }, ended::completeExceptionally))) {
             refused("required revision has been compacted", ended);
         }
     }
@@ -221,8 +221,8 @@ public class Jetcd {
         BlockingQueue<String> seen = new LinkedBlockingQueue<>();
         elections.observe(office, new Election.Listener() {
             @Override
-            public void onNext(LeaderResponse answer) {
-                seen.add(text(answer.getKv().getValue()));
+            public void onNext(LeaderResponse response) {
+                seen.add(text(response.getKv().getValue()));
             }
 
             @Override
@@ -355,8 +355,8 @@ public class Jetcd {
     }
 
     /**
-     * Waits until all members have the last write, for calls that do not wait for that themselves. The
-     * client asks the members in turn, and a read waits.
+     * Waits until all members have the last write, for calls that do not wait for that themselves.
+     * The client picks members round robin, and a linearizable read waits.
      */
     static void catchUp() throws Exception {
         for (int i = 0; i < ENDPOINTS.length; i++) {
@@ -382,8 +382,8 @@ public class Jetcd {
     static <T> StreamObserver<T> observer(BlockingQueue<T> queue) {
         return new StreamObserver<>() {
             @Override
-            public void onNext(T answer) {
-                queue.add(answer);
+            public void onNext(T response) {
+                queue.add(response);
             }
 
             @Override
@@ -394,8 +394,8 @@ public class Jetcd {
         };
     }
 
-    static <T> T ok(CompletableFuture<T> answer) throws Exception {
-        return answer.get(60, TimeUnit.SECONDS);
+    static <T> T ok(CompletableFuture<T> response) throws Exception {
+        return response.get(60, TimeUnit.SECONDS);
     }
 
     static <T> T next(BlockingQueue<T> queue) throws InterruptedException {
@@ -404,9 +404,9 @@ public class Jetcd {
         return item;
     }
 
-    static void refused(String text, CompletableFuture<?> answer) throws Exception {
+    static void refused(String text, CompletableFuture<?> response) throws Exception {
         try {
-            Object got = ok(answer);
+            Object got = ok(response);
             throw new AssertionError("not refused: " + got);
         } catch (ExecutionException e) {
             check(e.getCause().toString().contains(text), e.getCause().toString());

@@ -48,10 +48,10 @@ const (
 )
 
 type suite struct {
-	cluster *members.Cluster
-	servers []*server
-	directory  string
-	flags   []string
+	cluster   *members.Cluster
+	servers   []*server
+	directory string
+	flags     []string
 }
 
 // server is one API server.
@@ -193,7 +193,7 @@ func (s *server) kill() {
 	}
 }
 
-// The servers create their own certificates.
+// Skip verification, because the API servers use self-signed certificates.
 var client = &http.Client{Transport: &http.Transport{TLSClientConfig: &tls.Config{InsecureSkipVerify: true}, ForceAttemptHTTP2: true}}
 
 type object struct {
@@ -228,15 +228,15 @@ func (s *server) call(ctx context.Context, method, path string, body, into any) 
 	}
 	request.Header.Set("Authorization", "Bearer "+token)
 	request.Header.Set("Content-Type", "application/json")
-	answer, err := client.Do(request)
+	response, err := client.Do(request)
 	if err != nil {
 		return 0, err
 	}
-	defer answer.Body.Close()
+	defer response.Body.Close()
 	if into != nil {
-		err = json.NewDecoder(answer.Body).Decode(into)
+		err = json.NewDecoder(response.Body).Decode(into)
 	}
-	return answer.StatusCode, err
+	return response.StatusCode, err
 }
 
 // must makes a call that has to succeed within the time limit.
@@ -290,12 +290,12 @@ func (w *watcher) follow(ctx context.Context, s *server, version string) {
 			return
 		}
 		request.Header.Set("Authorization", "Bearer "+token)
-		answer, err := client.Do(request)
+		response, err := client.Do(request)
 		if err != nil {
 			time.Sleep(100 * time.Millisecond)
 			continue
 		}
-		events := json.NewDecoder(answer.Body)
+		events := json.NewDecoder(response.Body)
 		for {
 			var event struct {
 				Type   string
@@ -311,7 +311,7 @@ func (w *watcher) follow(ctx context.Context, s *server, version string) {
 				w.mu.Unlock()
 			}
 		}
-		answer.Body.Close()
+		response.Body.Close()
 	}
 }
 
@@ -490,8 +490,8 @@ func (s *suite) compaction() error {
 	next := namespace + "/configmaps?limit=1&continue=" + now.Metadata.Continue
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(time.Second) {
 		// Without a change, there is nothing to compact.
-		turn := object{Metadata: metadata{Name: "first-01"}, Data: map[string]string{"at": time.Now().String()}}
-		if err := s.servers[0].must("PUT", namespace+"/configmaps/first-01", turn, nil); err != nil {
+		update := object{Metadata: metadata{Name: "first-01"}, Data: map[string]string{"at": time.Now().String()}}
+		if err := s.servers[0].must("PUT", namespace+"/configmaps/first-01", update, nil); err != nil {
 			return err
 		}
 		code, err := s.servers[0].call(context.Background(), "GET", next, nil, nil)

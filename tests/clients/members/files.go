@@ -21,8 +21,8 @@ import (
 type files struct {
 	directory, authority, serverCert, serverKey, clientCert, clientKey string
 
-	by  *x509.Certificate
-	key *ecdsa.PrivateKey
+	issuer *x509.Certificate
+	key    *ecdsa.PrivateKey
 }
 
 func makeFiles(directory string) (*files, error) {
@@ -33,15 +33,16 @@ func makeFiles(directory string) (*files, error) {
 	f := &files{directory: directory, authority: at("authority.pem"), serverCert: at("server.pem"), serverKey: at("server.key"),
 		clientCert: at("client.pem"), clientKey: at("client.key")}
 	authority := &x509.Certificate{Subject: pkix.Name{CommonName: "authority of one test"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign}
-	// Without common names, because these would be users. The gateway of the real etcd refuses
-	// clients that have one, and it uses the certificate of the server as a client.
+	// The certificates have no common names, which would be taken as user names. The real etcd's
+	// gateway refuses clients that have one, and it uses the server certificate as its client
+	// certificate.
 	server := &x509.Certificate{DNSNames: []string{"localhost"}, IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)},
 		ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth}}
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
 	}
-	f.by, f.key = authority, key
+	f.issuer, f.key = authority, key
 	return f, errors.Join(
 		issue(authority, authority, key, key, f.authority, ""),
 		issue(server, authority, nil, key, f.serverCert, f.serverKey),
@@ -49,25 +50,25 @@ func makeFiles(directory string) (*files, error) {
 }
 
 func (f *files) client(name pkix.Name, cert, key string) error {
-	return issue(&x509.Certificate{Subject: name, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}, f.by, nil, f.key, cert, key)
+	return issue(&x509.Certificate{Subject: name, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth}}, f.issuer, nil, f.key, cert, key)
 }
 
 // issue signs a certificate and writes it. It also writes the key if keyFile is set.
-func issue(what, by *x509.Certificate, key, byKey *ecdsa.PrivateKey, certFile, keyFile string) error {
+func issue(cert, issuer *x509.Certificate, key, issuerKey *ecdsa.PrivateKey, certFile, keyFile string) error {
 	var err error
 	if key == nil {
 		if key, err = ecdsa.GenerateKey(elliptic.P256(), rand.Reader); err != nil {
 			return err
 		}
 	}
-	if what.SerialNumber, err = rand.Int(rand.Reader, big.NewInt(1<<62)); err != nil {
+	if cert.SerialNumber, err = rand.Int(rand.Reader, big.NewInt(1<<62)); err != nil {
 		return err
 	}
-	what.NotBefore, what.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(24*time.Hour)
-	if !what.IsCA {
-		what.KeyUsage = x509.KeyUsageDigitalSignature
+	cert.NotBefore, cert.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(24*time.Hour)
+	if !cert.IsCA {
+		cert.KeyUsage = x509.KeyUsageDigitalSignature
 	}
-	signed, err := x509.CreateCertificate(rand.Reader, what, by, &key.PublicKey, byKey)
+	signed, err := x509.CreateCertificate(rand.Reader, cert, issuer, &key.PublicKey, issuerKey)
 	if err != nil {
 		return err
 	}

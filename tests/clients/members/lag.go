@@ -7,8 +7,8 @@ import (
 	"time"
 )
 
-// lagging passes each connection on to the port target, and delays its data by up to lag.
-// Without that, a member is rarely behind the others, and a fault that needs it shows only now and then.
+// lagging forwards each connection to the port target, and delays its data by up to lag. Without
+// the delay, a member rarely falls behind, so bugs that depend on replication lag rarely show.
 func lagging(target int, lag time.Duration) (net.Listener, error) {
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {

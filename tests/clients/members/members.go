@@ -32,9 +32,9 @@ const (
 // Options describe the members to start.
 type Options struct {
 	// Command starts a member, as described in package launch.
-	Command string
-	Count   int
-	Directory  string
+	Command   string
+	Count     int
+	Directory string
 	// TLS: members have a certificate, and accept only clients with a certificate from the same
 	// authority. Users: access control is on.
 	TLS, Users bool
@@ -66,8 +66,8 @@ func Start(o Options) (*Cluster, error) {
 		// etcd refuses changes of its members before they have been connected for this long.
 		defer time.Sleep(6 * time.Second)
 	} else if o.Count > 1 && !o.Kills {
-		// A leader that a busy machine does not run for some seconds must stay the leader, because
-		// the calls that an election interrupts fail.
+		// Use a long election timeout: a leader that stalls for a few seconds on a busy machine
+		// must stay the leader, because an election makes calls fail.
 		flags += " --election-timeout 5s"
 	}
 	if o.TLS {
@@ -133,7 +133,7 @@ func (c *Cluster) enableUsers() error {
 	if err != nil {
 		return fmt.Errorf("could not turn access control on: %w", err)
 	}
-	// The first login may go to any member, so each must have applied this.
+	// The first login may go to any member, so wait until each has enabled access control.
 	for _, m := range c.members {
 		err = errors.Join(err, m.AwaitReady())
 	}
@@ -248,13 +248,13 @@ func (c *Cluster) MayCompact(role string) error {
 	request.SetBasicAuth(User, Password)
 	client := http.Client{Transport: &http.Transport{TLSClientConfig: c.tls}, Timeout: launch.Timeout}
 	defer client.CloseIdleConnections()
-	answer, err := client.Do(request)
+	response, err := client.Do(request)
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
-	if answer.StatusCode != http.StatusOK {
-		return fmt.Errorf("could not grant a permission: %s", answer.Status)
+	defer response.Body.Close()
+	if response.StatusCode != http.StatusOK {
+		return fmt.Errorf("could not grant a permission: %s", response.Status)
 	}
 	return nil
 }

@@ -68,9 +68,9 @@ func (caller) ask(request string) error {
 // node is one Patroni process with its PostgreSQL server.
 type node struct {
 	name, config, directory string
-	rest, port           int
-	cmd                  *exec.Cmd
-	log                  *os.File
+	rest, port              int
+	cmd                     *exec.Cmd
+	log                     *os.File
 }
 
 func main() {
@@ -259,7 +259,7 @@ func (n *node) kill() {
 	}
 	first, _, _ := strings.Cut(string(text), "\n")
 	if pid, err := strconv.Atoi(first); err == nil {
-		// Its children exit as soon as they notice this.
+		// The postmaster's children exit as soon as they notice its death.
 		_ = syscall.Kill(pid, syscall.SIGKILL)
 	}
 }
@@ -278,15 +278,15 @@ func (n *node) sql(text string) (string, error) {
 func (s *suite) roles() map[string]string {
 	roles := map[string]string{}
 	for _, n := range s.nodes {
-		answer, err := (&http.Client{Timeout: 2 * time.Second}).Get(fmt.Sprintf("http://127.0.0.1:%d/cluster", n.rest))
+		response, err := (&http.Client{Timeout: 2 * time.Second}).Get(fmt.Sprintf("http://127.0.0.1:%d/cluster", n.rest))
 		if err != nil {
 			continue
 		}
 		var cluster struct {
 			Members []struct{ Name, Role, State string }
 		}
-		err = json.NewDecoder(answer.Body).Decode(&cluster)
-		answer.Body.Close()
+		err = json.NewDecoder(response.Body).Decode(&cluster)
+		response.Body.Close()
 		if err != nil {
 			continue
 		}
@@ -298,13 +298,13 @@ func (s *suite) roles() map[string]string {
 	return roles
 }
 
-func eventually(what string, holds func() bool) error {
+func eventually(description string, holds func() bool) error {
 	for deadline := time.Now().Add(patience); time.Now().Before(deadline); time.Sleep(200 * time.Millisecond) {
 		if holds() {
 			return nil
 		}
 	}
-	return fmt.Errorf("not within %v: %s", patience, what)
+	return fmt.Errorf("not within %v: %s", patience, description)
 }
 
 // settled waits until one node is the leader and the other is a synchronous standby, and returns
@@ -334,7 +334,7 @@ func (s *suite) settled(notLed string) (string, error) {
 func (s *suite) write(primary string) error {
 	var last error
 	err := eventually("a row is written", func() bool {
-		// The number makes it safe to repeat this if the first response was lost.
+		// The row number makes the insert safe to retry if the first response was lost.
 		_, last = s.nodes[primary].sql(fmt.Sprintf("insert into rows values (%d) on conflict do nothing", s.rows+1))
 		return last == nil
 	})
@@ -384,13 +384,13 @@ func (s *suite) switchover() error {
 	if err != nil {
 		return err
 	}
-	answer, err := http.Post(fmt.Sprintf("http://127.0.0.1:%d/switchover", s.nodes[old].rest), "application/json", bytes.NewReader(request))
+	response, err := http.Post(fmt.Sprintf("http://127.0.0.1:%d/switchover", s.nodes[old].rest), "application/json", bytes.NewReader(request))
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
-	if text, _ := io.ReadAll(answer.Body); answer.StatusCode != http.StatusOK {
-		return fmt.Errorf("%s: %s", answer.Status, text)
+	defer response.Body.Close()
+	if text, _ := io.ReadAll(response.Body); response.StatusCode != http.StatusOK {
+		return fmt.Errorf("%s: %s", response.Status, text)
 	}
 	primary, err := s.settled(old)
 	if err != nil {
@@ -411,7 +411,7 @@ func (s *suite) killLeader() error {
 	if err != nil {
 		return err
 	}
-	// This is longer than the TTL of the lock that the primary has to renew.
+	// Wait for longer than the TTL of the lock that the primary has to renew.
 	for end := time.Now().Add(25 * time.Second); time.Now().Before(end); time.Sleep(time.Second) {
 		if err := s.write(primary); err != nil {
 			return err

@@ -147,15 +147,15 @@ def test_maintenance(etcd):
     # Only in etcd can a client raise an alarm (COMPAT.md).
     etcd.alarm_deactivate(member, etcdserverpbAlarmType.NOSPACE)
     # The client does not decode the snapshot, so count the bytes.
-    answer = etcd.call_rpc("/maintenance/snapshot", {}, stream=True, raw=True)
-    size = sum(len(base64.b64decode(piece["result"].get("blob", ""))) for piece in pieces(answer))
+    response = etcd.call_rpc("/maintenance/snapshot", {}, stream=True, raw=True)
+    size = sum(len(base64.b64decode(piece["result"].get("blob", ""))) for piece in pieces(response))
     assert size % 512 == 32, "whole sectors, and then a SHA-256"
 
 
-def pieces(answer):
+def pieces(response):
     """Returns the objects of a streamed response, which has one in each line."""
     import json
-    return [json.loads(line) for line in answer.iter_lines() if line]
+    return [json.loads(line) for line in response.iter_lines() if line]
 
 
 def test_users_and_roles(etcd, prefix):

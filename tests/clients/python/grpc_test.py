@@ -78,7 +78,7 @@ def test_put_if_not_exists_and_replace(etcd, prefix):
 def test_transaction(etcd, prefix):
     on, key, other = etcd.transactions, prefix + "k", prefix + "other"
     first = etcd.put(key, "1").header.revision
-    done, answers = etcd.transaction(
+    done, responses = etcd.transaction(
         compare=[on.value(key) == "1", on.version(key) == 1, on.create(key) == first, on.mod(key) < first + 1, on.version(other) == 0],
         success=[
             on.put(key, "2", prev_kv=True), on.get(key),
@@ -86,12 +86,12 @@ def test_transaction(etcd, prefix):
             on.txn(compare=[on.value(key) == "1"], success=[on.put(other, "inner")], failure=[on.delete(other)]),
         ],
         failure=[on.get(key)])
-    assert done and len(answers) == 3
-    assert answers[0].response_put.prev_kv.value == b"1" and answers[1][0][0] == b"2" and answers[2].response_txn.succeeded
-    done, answers = etcd.transaction(
+    assert done and len(responses) == 3
+    assert responses[0].response_put.prev_kv.value == b"1" and responses[1][0][0] == b"2" and responses[2].response_txn.succeeded
+    done, responses = etcd.transaction(
         compare=[on.value(key) > "2"], success=[],
         failure=[on.get(key), on.delete(prefix, range_end=etcd3.utils.increment_last_byte(prefix.encode()), prev_kv=True)])
-    assert not done and answers[0][0][0] == b"2" and answers[1].response_delete_range.deleted == 2
+    assert not done and responses[0][0][0] == b"2" and responses[1].response_delete_range.deleted == 2
 
 
 def test_a_key_twice_in_a_transaction_is_refused(etcd, prefix):
@@ -115,15 +115,15 @@ def test_watch(etcd, prefix):
     assert list(events) == []
 
 
-def test_watch_answers(etcd, prefix):
-    answers, cancel = etcd.watch_prefix_response(prefix)
+def test_watch_responses(etcd, prefix):
+    responses, cancel = etcd.watch_prefix_response(prefix)
     etcd.transaction(compare=[], success=[etcd.transactions.put(prefix + "a", "1"), etcd.transactions.put(prefix + "b", "1")], failure=[])
-    together = next(answers)
+    together = next(responses)
     cancel()
     assert len(together.events) == 2 and len({event.mod_revision for event in together.events}) == 1
-    answers, cancel = etcd.watch_response(prefix + "a", start_revision=together.events[0].mod_revision + 1)
+    responses, cancel = etcd.watch_response(prefix + "a", start_revision=together.events[0].mod_revision + 1)
     etcd.delete(prefix + "a")
-    assert isinstance(next(answers).events[0], etcd3.events.DeleteEvent)
+    assert isinstance(next(responses).events[0], etcd3.events.DeleteEvent)
     cancel()
 
 
@@ -178,7 +178,8 @@ def test_lock(etcd, prefix):
         assert lock.is_acquired() and lock.refresh()[0].TTL == 600
         rival = other.lock(name, ttl=600)
         assert not rival.acquire(timeout=0.5) and not rival.is_acquired()
-        # The rival gets the lock in either order, and usually has to wait for it.
+        # The rival gets the lock whether the release comes first or not, and usually has to wait
+        # for it.
         later = threading.Timer(0.5, lock.release)
         later.start()
         assert rival.acquire(timeout=around.TIMEOUT) and rival.is_acquired() and not lock.is_acquired()

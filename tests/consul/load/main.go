@@ -4,7 +4,7 @@
 //	go run . -time 300ms -readers 100 -questions 500 -rounds 1      only shows that it works
 //
 // TENURE and CONSUL are the paths of the binaries. The servers keep their data in TMPDIR, which
-// must be on a real disk. The exit code is 1 if a figure misses its goal.
+// must be on a real disk. The exit code is 1 if a metric misses its goal.
 package main
 
 import (
@@ -31,8 +31,9 @@ var (
 	scratch   string
 )
 
-// A figure is better if it is lower. Its goal is a factor over Consul, a limit, or neither.
-type figure struct {
+// A metric is one measurement; lower is better. Its goal is a factor relative to Consul, an
+// absolute limit, or neither.
+type metric struct {
 	name, unit           string
 	value, factor, limit float64
 }
@@ -49,7 +50,7 @@ func run() int {
 	results, failures := map[string]int{}, ""
 	for _, work := range []struct {
 		name    string
-		measure func(product string) []figure
+		measure func(product string) []metric
 	}{{"keys", keys}, {"shared", shared}, {"waiting", waiting}, {"dns", dns}, {"failover", failover}} {
 		if *only != "" && !strings.Contains(*only, work.name) {
 			continue
@@ -107,14 +108,14 @@ func cost(s *server, method string, duration time.Duration) (cpu, elapsed float6
 	return 1000 * ms(s.cpu()-before) / operations, 1000 * ms(time.Since(started)) / operations
 }
 
-func keys(product string) []figure {
+func keys(product string) []metric {
 	s := start(product, 1)[0]
 	defer stop(s)
 	cost(s, "PUT", *duration/6)
 	put, putElapsed := cost(s, "PUT", *duration)
 	s.settle()
 	get, getElapsed := cost(s, "GET", *duration)
-	return []figure{
+	return []metric{
 		{fmt.Sprintf("put, 256 bytes, %d clients: server CPU each", *clients), "us", put, 3, 0},
 		{"the same: elapsed time each", "us", putElapsed, 0, 0},
 		{"get: server CPU each", "us", get, 2, 0},
@@ -122,7 +123,7 @@ func keys(product string) []figure {
 	}
 }
 
-func shared(product string) []figure {
+func shared(product string) []metric {
 	s := start(product, 1)[0]
 	defer stop(s)
 	const path = "/v1/kv/shared"
@@ -143,20 +144,20 @@ func shared(product string) []figure {
 		writer.call("PUT", path, value())
 		for _, c := range waiters {
 			if c.receive() == index {
-				panic("a reader was answered without the news")
+				panic("a reader got a response without the change")
 			}
 		}
 		cpu, elapsed = append(cpu, ms(s.cpu()-before)), append(elapsed, ms(time.Since(started)))
 	}
 	name := fmt.Sprintf("%d readers of one key, put to last response: server CPU", len(waiters))
-	return []figure{
+	return []metric{
 		{name, "ms", quantile(cpu, 0.5), 2, 0},
 		{"the same: elapsed time", "ms", quantile(elapsed, 0.5), 0, 0},
 	}
 }
 
-func waiting(product string) []figure {
-	// Two servers take turns, so that both see the same noise of the machine.
+func waiting(product string) []metric {
+	// Alternate between two servers, so that both see the same machine noise.
 	s, idle := start(product, 1)[0], start(product, 1)[0]
 	defer stop(s, idle)
 	indexes := make([]string, *readers)
@@ -189,25 +190,25 @@ func waiting(product string) []figure {
 		with, _ := cost(s, "PUT", *duration/3)
 		ratios = append(ratios, with/without)
 	}
-	// The figures count only if the readers were waiting all the time.
+	// The measurements are valid only if the readers were waiting the whole time.
 	for at := 0; at < *readers; at += 1 + *readers/100 {
 		c := s.connect()
 		c.call("PUT", fmt.Sprint("/v1/kv/own/", at), value())
 		c.Close()
 		if waiters[at].receive() == indexes[at] {
-			panic("a reader was answered without news")
+			panic("a reader got a response without a change")
 		}
 	}
-	return []figure{
+	return []metric{
 		{fmt.Sprintf("%d readers of their own keys: memory each", *readers), "KB", each, 3, 0},
 		// The goal is 1; the rest allows for noise.
 		{"server CPU of other puts, with them over without", "times", quantile(ratios, 0.5), 0, 1.1},
 	}
 }
 
-// dns asks at a fixed rate, whether or not answers arrive. A lost response counts as infinitely
-// late.
-func dns(product string) []figure {
+// dns sends queries at a fixed rate, whether or not responses arrive. A lost response counts as
+// infinitely late.
+func dns(product string) []metric {
 	s := start(product, 1)[0]
 	defer stop(s)
 	c := s.connect()
@@ -227,12 +228,12 @@ func dns(product string) []figure {
 		check(socket.SetReadBuffer(4 << 20))
 		sockets[at] = socket
 		group.Go(func() {
-			for answer := make([]byte, 512); ; {
-				if _, err := socket.Read(answer); err != nil {
+			for response := make([]byte, 512); ; {
+				if _, err := socket.Read(response); err != nil {
 					return
 				}
-				n := int(binary.BigEndian.Uint16(answer))*len(sockets) + at
-				if answer[3]&15 == 0 && answer[7] == 3 {
+				n := int(binary.BigEndian.Uint16(response))*len(sockets) + at
+				if response[3]&15 == 0 && response[7] == 3 {
 					latencies[n] = ms(time.Since(started) - time.Duration(sent[n].Load()))
 				}
 			}
@@ -251,15 +252,15 @@ func dns(product string) []figure {
 	}
 	group.Wait()
 	cpu, p99 := 1000*ms(s.cpu()-before), quantile(latencies, 0.99)
-	answered, _ := slices.BinarySearch(latencies, math.Inf(1))
+	received, _ := slices.BinarySearch(latencies, math.Inf(1))
 	name := fmt.Sprintf("%d DNS questions a second: p99 (+Inf: over 1%% were lost)", *questions)
-	return []figure{
+	return []metric{
 		{name, "ms", p99, 0, 5},
-		{"the same: server CPU for each response", "us", cpu / float64(answered), 0, 0},
+		{"the same: server CPU for each response", "us", cpu / float64(received), 0, 0},
 	}
 }
 
-func failover(product string) []figure {
+func failover(product string) []metric {
 	var times []float64
 	for range *rounds {
 		servers, leader := start(product, 3), -1
@@ -277,7 +278,8 @@ func failover(product string) []figure {
 		time.Sleep(time.Second)
 		started, follower := time.Now(), servers[(leader+1)%3]
 		stop(servers[leader])
-		// A new attempt starts every 10 ms, so that no server's own pause between retries counts.
+		// A new attempt starts every 10 ms, so that a server's own retry delay does not affect the
+		// result.
 		done := make(chan time.Duration, 10000)
 		until(func() bool {
 			go func() {
@@ -292,14 +294,14 @@ func failover(product string) []figure {
 		stop(servers...)
 	}
 	name := "`kill -9` of the leader to the next write (`raft_multiplier` 1)"
-	return []figure{{name, "ms", quantile(times, 0.5), 10, 0}}
+	return []metric{{name, "ms", quantile(times, 0.5), 10, 0}}
 }
 
 func ms(d time.Duration) float64 {
 	return d.Seconds() * 1000
 }
 
-// quantile sorts the values.
+// quantile returns the q-quantile. It sorts the values in place.
 func quantile(values []float64, q float64) float64 {
 	slices.Sort(values)
 	return values[int(q*float64(len(values)))]

@@ -33,7 +33,7 @@ type step struct {
 	stdin string
 	// The command never ends by itself: end it after this many lines.
 	lines int
-	// beside runs as soon as the command watches.
+	// beside is a command that runs as soon as the main command is watching.
 	beside string
 	// Compare only the exit code and the names of the fields, because the values differ between
 	// servers.
@@ -88,7 +88,7 @@ var scripts = []script{
 		{args: "snapshot status {scratch}/db -w json", utl: true, loose: true},
 		{args: "snapshot restore {scratch}/db --data-dir {scratch}/restored", utl: true}, {args: "snapshot restore {scratch}/db --data-dir {scratch}/restored", utl: true},
 		{args: "defrag --data-dir {scratch}/restored", utl: true}, {args: "migrate --data-dir {scratch}/restored --target-version 3.6", utl: true},
-		{args: "hashkv {scratch}/db", utl: true, loose: true}, // writes to the file, which then does not fit its hash any more
+		{args: "hashkv {scratch}/db", utl: true, loose: true}, // modifies the file, which then no longer matches its hash
 		{args: "version", utl: true},
 	}},
 	{"txn", []step{
@@ -115,7 +115,7 @@ var scripts = []script{
 	{"lock-and-elect", []step{
 		{args: "lock name -- echo inside"}, {args: "lock name --ttl 600 -- false"}, {args: "lock name", lines: 1},
 		{args: "elect office me", lines: 2}, {args: "elect -l office", beside: "elect office other", lines: 2},
-		{args: "get name --prefix"}, {args: "get office --prefix"}, // nothing is left; the revision depends on who was interrupted when
+		{args: "get name --prefix"}, {args: "get office --prefix"}, // no keys remain; the revision depends on the timing of the interrupts
 	}},
 	{"compaction", []step{
 		{args: "put c 1"}, {args: "put c 2"}, {args: "compaction 99999"}, {args: "compaction 3"}, {args: "compaction 3"}, {args: "compaction 4 --physical"},
@@ -135,7 +135,7 @@ var scripts = []script{
 // like the reference, or if its output matches the expectation. Move a command to the scripts above
 // when it works.
 var notServed = []struct {
-	args, expectation, why string
+	args, expectation, reason string
 }{
 	{"endpoint hashkv", `Unimplemented|unimplemented|unknown (service|method)`, "the hash is over etcd's own stored bytes"},
 	{"alarm list", `Unimplemented|unimplemented|unknown (service|method)`, "no alarms yet: quota steps come with the operating work"},
@@ -175,7 +175,7 @@ func main() {
 	flag.StringVar(&etcdctl, "etcdctl", os.Getenv("ETCDCTL"), "path of the etcdctl binary (env ETCDCTL)")
 	flag.StringVar(&etcdutl, "etcdutl", os.Getenv("ETCDUTL"), "path of the etcdutl binary (env ETCDUTL)")
 	flag.BoolVar(&selfcheck, "selfcheck", false, "prove that a difference is noticed: the subject is asked to write another value, and the script must fail")
-	flag.BoolVar(&verbose, "v", false, "print what the reference answered")
+	flag.BoolVar(&verbose, "v", false, "print the reference's output")
 	only := flag.String("only", "", "run only the scripts whose name matches; notserved is the table's")
 	flag.Parse()
 	code, err := run(*refCmd, *subjectCmd, *only)
@@ -317,7 +317,8 @@ func refusal(ref, sub *side, args, expectation string) string {
 // call runs etcdctl once, and hides values that always differ between servers.
 func (s *side) call(st step) result {
 	if st.beside != "" {
-		// The watchers of earlier steps must not be mistaken for this one.
+		// Wait for the watchers of earlier steps to end, so that they are not mistaken for this
+		// step's.
 		if err := s.server.AwaitWatchers(0); err != nil {
 			return result{code: noResult, stderr: err.Error()}
 		}
@@ -388,7 +389,7 @@ func (s *side) call(st step) result {
 	}
 	words := stderr.String()
 	if st.utl {
-		// The rest is a log, with addresses of the process.
+		// Keep only the error: the rest is a log that contains addresses of the process.
 		_, words, _ = strings.Cut(words, "Error: ")
 	}
 	return result{code: code, stdout: s.hide(stdout), stderr: s.hide(words)}
@@ -412,7 +413,7 @@ var hidden = []struct {
 	{regexp.MustCompile(`"(ClusterID|MemberID|RaftTerm|Lease)" : \d+`), `"$1" : 0`},
 	{regexp.MustCompile(`\d+(\.\d+)?(ms|µs|s)\b`), "TIME"},
 	{regexp.MustCompile(`\{"level".*\n?`), ""},       // the client's own log, with the time and source line
-	{regexp.MustCompile(` *[0-9a-f]{12,16}`), " ID"}, // padded to 16 places
+	{regexp.MustCompile(` *[0-9a-f]{12,16}`), " ID"}, // padded to 16 characters
 }
 
 func (s *side) hide(text string) string {
@@ -491,8 +492,8 @@ func (l *lineCounter) Write(p []byte) (int, error) {
 	return len(p), nil
 }
 
-// text returns the output up to the requested number of lines. It is chance how many more came
-// before the end.
+// text returns the output up to the requested number of lines. How many more lines arrive before
+// the command ends depends on timing.
 func (l *lineCounter) text(lines int) string {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -23,8 +23,8 @@ func authCases() []namedCase {
 }
 
 // as makes a call with the user's token at this endpoint. An empty user sends no token.
-func as(c *comparison, tokens map[*endpoint]map[string]string, user, what string, call func(context.Context, *endpoint) (proto.Message, error)) string {
-	return c.both(user+": "+what, func(e *endpoint) string {
+func as(c *comparison, tokens map[*endpoint]map[string]string, user, description string, call func(context.Context, *endpoint) (proto.Message, error)) string {
+	return c.both(user+": "+description, func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
 		if token := tokens[e][user]; token != "" {
@@ -50,8 +50,8 @@ func newAuthWorld(c *comparison) *authWorld {
 	return &authWorld{c: c, tokens: map[*endpoint]map[string]string{c.ref: {}, c.sub: {}}}
 }
 
-func (w *authWorld) do(user, what string, call func(context.Context, *endpoint) (proto.Message, error)) string {
-	return as(w.c, w.tokens, user, what, call)
+func (w *authWorld) do(user, description string, call func(context.Context, *endpoint) (proto.Message, error)) string {
+	return as(w.c, w.tokens, user, description, call)
 }
 
 // auth sends a request to the Auth service.
@@ -199,9 +199,9 @@ func authService(c *comparison) {
 		})
 	}
 	for _, e := range []*endpoint{c.ref, c.sub} {
-		w.tokens[e]["liar"] = "nonsense.1"
+		w.tokens[e]["forger"] = "nonsense.1"
 	}
-	w.auth("liar", &pb.AuthUserListRequest{})
+	w.auth("forger", &pb.AuthUserListRequest{})
 	w.auth("root", &pb.AuthUserChangePasswordRequest{Name: "bob", Password: "new"})
 	w.auth("bob", &pb.AuthUserGetRequest{Name: "bob"})
 	w.login("bob", "pw")

@@ -62,7 +62,7 @@ func put(c *comparison, r *pb.PutRequest) string {
 	return c.both("Put "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.Put(ctx, r))
+		return renderResponse(e.kv.Put(ctx, r))
 	})
 }
 
@@ -70,7 +70,7 @@ func get(c *comparison, r *pb.RangeRequest) string {
 	return c.both("Range "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.Range(ctx, r))
+		return renderResponse(e.kv.Range(ctx, r))
 	})
 }
 
@@ -78,7 +78,7 @@ func del(c *comparison, r *pb.DeleteRangeRequest) string {
 	return c.both("DeleteRange "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.DeleteRange(ctx, r))
+		return renderResponse(e.kv.DeleteRange(ctx, r))
 	})
 }
 
@@ -86,7 +86,7 @@ func txn(c *comparison, r *pb.TxnRequest) string {
 	return c.both("Txn "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.Txn(ctx, r))
+		return renderResponse(e.kv.Txn(ctx, r))
 	})
 }
 
@@ -94,7 +94,7 @@ func compact(c *comparison, r *pb.CompactionRequest) string {
 	return c.both("Compact "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.Compact(ctx, r))
+		return renderResponse(e.kv.Compact(ctx, r))
 	})
 }
 
@@ -102,7 +102,7 @@ func grant(c *comparison, id, ttl int64) string {
 	return c.both(fmt.Sprintf("LeaseGrant %d ttl %d", id, ttl), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: ttl}))
+		return renderResponse(e.lease.LeaseGrant(ctx, &pb.LeaseGrantRequest{ID: id, TTL: ttl}))
 	})
 }
 
@@ -110,7 +110,7 @@ func revoke(c *comparison, id int64) string {
 	return c.both(fmt.Sprintf("LeaseRevoke %d", id), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id}))
+		return renderResponse(e.lease.LeaseRevoke(ctx, &pb.LeaseRevokeRequest{ID: id}))
 	})
 }
 
@@ -368,7 +368,7 @@ func txnFailsWhole(c *comparison) {
 	ignoring.GetRequestPut().IgnoreValue = true
 	c.expect(txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{opPut("a", "1"), ignoring}}), "key not found")
 	get(c, all())
-	// Neither matters in the branch that does not run.
+	// Neither invalid operation causes an error in the branch that does not run.
 	txn(c, &pb.TxnRequest{Success: []*pb.RequestOp{opPut("a", "1")}, Failure: []*pb.RequestOp{lost, opGet("a", "")}})
 	get(c, all())
 }
@@ -420,7 +420,7 @@ func leaseLimits(c *comparison) {
 		if err == nil && resp.ID > 0 {
 			resp.ID = 1
 		}
-		return answer(resp, err)
+		return renderResponse(resp, err)
 	})
 	c.expect(revoke(c, 404), "requested lease not found")
 	revoke(c, 43)
@@ -438,15 +438,15 @@ func leaseKeys(c *comparison) {
 		put(c, &pb.PutRequest{Key: []byte(key), Lease: 51})
 	}
 	timeToLive(c, 51)
-	put(c, &pb.PutRequest{Key: []byte("y"), Lease: 52}) // moves
-	put(c, &pb.PutRequest{Key: []byte("z")})            // detaches
+	put(c, &pb.PutRequest{Key: []byte("y"), Lease: 52}) // moves the key to another lease
+	put(c, &pb.PutRequest{Key: []byte("z")})            // detaches the key from its lease
 	del(c, &pb.DeleteRangeRequest{Key: []byte("q")})
 	timeToLive(c, 51)
 	timeToLive(c, 52)
 	before := get(c, all())
 	revoke(c, 51)
 	if get(c, all()) == before {
-		panic(&difference{what: "revoking must delete the lease's keys", ref: before, sub: before})
+		panic(&difference{description: "revoking must delete the lease's keys", ref: before, sub: before})
 	}
 	del(c, &pb.DeleteRangeRequest{Key: []byte("y")})
 	timeToLive(c, 52)
@@ -547,7 +547,7 @@ func watchIDs(c *comparison) {
 	watch(c, 0, &pb.WatchCreateRequest{Key: a, WatchId: 2})
 	watch(c, 0, &pb.WatchCreateRequest{Key: a, WatchId: 2, PrevKv: true})
 	watch(c, 0, &pb.WatchCreateRequest{Key: a})
-	watch(c, 0, &pb.WatchCreateRequest{Key: a}) // skips 2
+	watch(c, 0, &pb.WatchCreateRequest{Key: a}) // the assigned watch id skips 2
 	watch(c, 0, &pb.WatchCreateRequest{Key: a, WatchId: -1})
 	watch(c, 0, &pb.WatchCreateRequest{Key: a, WatchId: -7})
 	watch(c, 0, &pb.WatchCreateRequest{Key: a, WatchId: 1 << 40})
@@ -605,9 +605,9 @@ func watchFilters(c *comparison) {
 	inSync(c, 0)
 }
 
-// progressAnswers counts the responses to one manual progress request. No later message
+// progressResponses counts the responses to one manual progress request. No later message
 // proves that a response will not come, so it waits for half a second if none is expected.
-func progressAnswers(e *endpoint, stream int, isExpected bool) string {
+func progressResponses(e *endpoint, stream int, isExpected bool) string {
 	w := e.streams[stream]
 	w.mu.Lock()
 	before := len(w.progress)
@@ -627,16 +627,16 @@ func progressAnswers(e *endpoint, stream int, isExpected bool) string {
 
 func watchProgress(c *comparison) {
 	openStream(c, 0)
-	c.both("progress without a watcher", func(e *endpoint) string { return progressAnswers(e, 0, false) })
+	c.both("progress without a watcher", func(e *endpoint) string { return progressResponses(e, 0, false) })
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("p")})
 	put(c, &pb.PutRequest{Key: []byte("unrelated")})
-	c.both("progress in sync", func(e *endpoint) string { return progressAnswers(e, 0, true) })
+	c.both("progress in sync", func(e *endpoint) string { return progressResponses(e, 0, true) })
 	watch(c, 0, &pb.WatchCreateRequest{Key: []byte("p"), WatchId: 9, StartRevision: c.ref.revision.Load() + 100})
-	c.both("progress with a watcher of the future", func(e *endpoint) string { return progressAnswers(e, 0, false) })
+	c.both("progress with a watcher of the future", func(e *endpoint) string { return progressResponses(e, 0, false) })
 	cancelWatch(c, 0, 9)
-	c.both("progress after its end", func(e *endpoint) string { return progressAnswers(e, 0, true) })
+	c.both("progress after its end", func(e *endpoint) string { return progressResponses(e, 0, true) })
 	cancelWatch(c, 0, 0)
-	c.both("progress after the last watcher", func(e *endpoint) string { return progressAnswers(e, 0, false) })
+	c.both("progress after the last watcher", func(e *endpoint) string { return progressResponses(e, 0, false) })
 }
 
 func watchFragment(c *comparison) {
@@ -728,7 +728,7 @@ func grpcHealth(c *comparison) {
 		c.both("health of "+service, func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(grpc_health_v1.NewHealthClient(e.conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{Service: service}))
+			return renderResponse(grpc_health_v1.NewHealthClient(e.conn).Check(ctx, &grpc_health_v1.HealthCheckRequest{Service: service}))
 		})
 	}
 }
@@ -795,7 +795,7 @@ func maintenanceHashKV(c *comparison) {
 			c.both(fmt.Sprintf("HashKV at %d", revision), func(e *endpoint) string {
 				ctx, cancel := limited()
 				defer cancel()
-				return answer(e.maint.HashKV(ctx, &pb.HashKVRequest{Revision: revision}))
+				return renderResponse(e.maint.HashKV(ctx, &pb.HashKVRequest{Revision: revision}))
 			})
 		}
 	}
@@ -828,6 +828,6 @@ func maintenanceAlarm(c *comparison) {
 	c.both("Alarm GET", func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.maint.Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_GET}))
+		return renderResponse(e.maint.Alarm(ctx, &pb.AlarmRequest{Action: pb.AlarmRequest_GET}))
 	})
 }

@@ -22,13 +22,13 @@ type comparison struct {
 
 // difference ends a case: the step, and the two responses.
 type difference struct {
-	step     int
-	what     string
-	ref, sub string
+	step        int
+	description string
+	ref, sub    string
 }
 
 func (d *difference) Error() string {
-	return fmt.Sprintf("step %d: %s\n  reference: %s\n  subject:   %s", d.step, d.what, indent(d.ref), indent(d.sub))
+	return fmt.Sprintf("step %d: %s\n  reference: %s\n  subject:   %s", d.step, d.description, indent(d.ref), indent(d.sub))
 }
 
 func indent(text string) string {
@@ -39,26 +39,26 @@ func indent(text string) string {
 	return strings.ReplaceAll(text, "\n", "\n             ")
 }
 
-// both runs one step on each side and compares the responses. It returns the common answer.
-func (c *comparison) both(what string, step func(*endpoint) string) string {
+// both runs one step on each side and compares the responses. It returns the common response.
+func (c *comparison) both(description string, step func(*endpoint) string) string {
 	c.steps++
-	c.history = append(c.history, what)
+	c.history = append(c.history, description)
 	var ref, sub string
 	var group sync.WaitGroup
 	group.Go(func() { ref = step(c.ref) })
 	group.Go(func() { sub = step(c.sub) })
 	group.Wait()
 	if ref != sub {
-		panic(&difference{step: c.steps, what: what, ref: ref, sub: sub})
+		panic(&difference{step: c.steps, description: description, ref: ref, sub: sub})
 	}
 	return ref
 }
 
-// eventually repeats a step until both sides agree or the time is over, for effects that need some
+// eventually repeats a step until both sides agree or it times out, for effects that need some
 // time.
-func (c *comparison) eventually(what string, step func(*endpoint) string) string {
+func (c *comparison) eventually(description string, step func(*endpoint) string) string {
 	c.steps++
-	c.history = append(c.history, what)
+	c.history = append(c.history, description)
 	limit := callLimit
 	if c.sub.tamper != nil {
 		// The self-check expects the sides to disagree.
@@ -70,7 +70,7 @@ func (c *comparison) eventually(what string, step func(*endpoint) string) string
 			return ref
 		}
 		if time.Now().After(deadline) {
-			panic(&difference{step: c.steps, what: what, ref: ref, sub: sub})
+			panic(&difference{step: c.steps, description: description, ref: ref, sub: sub})
 		}
 	}
 }
@@ -79,7 +79,7 @@ func (c *comparison) eventually(what string, step func(*endpoint) string) string
 // in the same way.
 func (c *comparison) expect(got, part string) {
 	if !strings.Contains(got, part) {
-		panic(&difference{step: c.steps, what: "the common answer must contain " + part, ref: got, sub: got})
+		panic(&difference{step: c.steps, description: "the common response must contain " + part, ref: got, sub: got})
 	}
 }
 
@@ -182,7 +182,7 @@ func (e *endpoint) compactHere() error {
 	return err
 }
 
-// program returns a generated case. Every random choice depends only on the seed and on answers
+// program returns a generated case. Every random choice depends only on the seed and on responses
 // that both sides gave.
 func program(seed uint64, ops int) func(*comparison) {
 	return func(c *comparison) {

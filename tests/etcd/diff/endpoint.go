@@ -40,12 +40,12 @@ type endpoint struct {
 	revision atomic.Int64
 	// When the current case began. None of its leases is older.
 	began time.Time
-	// With strictPrev, a prev_kv that no watcher requested is a difference. The real etcd sends such,
-	// so it is off there.
+	// With strictPrev, a prev_kv that no watcher requested is a difference. It is off for the real
+	// etcd, which sends such values.
 	strictPrev bool
 	// tamper changes a response before it is compared. Only the self-check sets it.
 	tamper func(proto.Message)
-	// tamperHTTP does the same for the body of a gateway answer.
+	// tamperHTTP is like tamper, for the body of a gateway response.
 	tamperHTTP func([]byte) []byte
 }
 
@@ -115,13 +115,13 @@ func (e *endpoint) raw(method string, request []byte, reply proto.Message) strin
 		return renderError(err)
 	}
 	if err := proto.Unmarshal(out, reply); err != nil {
-		return fmt.Sprintf("undecodable answer %x: %v", out, err)
+		return fmt.Sprintf("undecodable response %x: %v", out, err)
 	}
 	return render(reply)
 }
 
-// rangeStream merges all chunks into one Range answer, like a client, and checks that only the last
-// chunk has a header.
+// rangeStream merges all chunks into one Range response, like a client, and checks that only the
+// last chunk has a header.
 func (e *endpoint) rangeStream(req *pb.RangeRequest) string {
 	ctx, cancel := limited()
 	defer cancel()
@@ -166,7 +166,7 @@ func (e *endpoint) keepAlive(ids ...int64) string {
 		if err := stream.Send(&pb.LeaseKeepAliveRequest{ID: id}); err != nil {
 			return renderError(err)
 		}
-		text += answer(stream.Recv()) + "\n"
+		text += renderResponse(stream.Recv()) + "\n"
 	}
 	_ = stream.CloseSend()
 	if _, err := stream.Recv(); !errors.Is(err, io.EOF) {

@@ -74,11 +74,11 @@ func hideIDs(value any) {
 }
 
 func gateway(c *comparison, method, path, body string) string {
-	shown := body
-	if len(shown) > 300 {
-		shown = shown[:300] + "..."
+	excerpt := body
+	if len(excerpt) > 300 {
+		excerpt = excerpt[:300] + "..."
 	}
-	return c.both(fmt.Sprintf("%s %s %s", method, path, shown), func(e *endpoint) string {
+	return c.both(fmt.Sprintf("%s %s %s", method, path, excerpt), func(e *endpoint) string {
 		code, kind, data, err := e.httpDo(method, path, body)
 		if err != nil {
 			return "no response: " + strings.ReplaceAll(err.Error(), e.addr, "ADDR")

@@ -11,7 +11,7 @@ import (
 )
 
 // keyNames has at most 12 keys, because the sort of the reference is stable only for up to 12
-// entries. With more keys, the order of equal sort values would be chance.
+// entries. With more keys, the order of equal sort values would be arbitrary.
 var keyNames = []string{"a", "a\x00", "ab", "abc", "b", "b/1", "b/2", "b/\xff", "c", "\xff", "\xff\xff"}
 
 var valueNames = []string{"", "1", "2", "10", "x", "\x00", "\xff\xfe", "longer value with blanks"}
@@ -240,14 +240,14 @@ func (g *generator) step() {
 		g.c.both("DeleteRange "+render(r), func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.kv.DeleteRange(ctx, r))
+			return renderResponse(e.kv.DeleteRange(ctx, r))
 		})
 	case n < 58:
 		r := g.rangeRequest()
 		g.c.both("Range "+render(r), func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.kv.Range(ctx, r))
+			return renderResponse(e.kv.Range(ctx, r))
 		})
 	case n < 62:
 		r := g.rangeRequest()
@@ -261,7 +261,7 @@ func (g *generator) step() {
 		g.c.both("Txn "+render(t), func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.kv.Txn(ctx, t))
+			return renderResponse(e.kv.Txn(ctx, t))
 		})
 	case n < 90:
 		g.leaseStep()
@@ -277,13 +277,13 @@ func (g *generator) put() {
 	g.c.both("Put "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.Put(ctx, r))
+		return renderResponse(e.kv.Put(ctx, r))
 	})
 }
 
 func (g *generator) compact() {
 	if g.chance(50) {
-		g.sync() // it is chance whether a watcher that has not caught up is cancelled
+		g.sync() // whether a lagging watcher is cancelled would depend on timing
 	} else if len(g.watchers) > 0 {
 		return
 	}
@@ -291,7 +291,7 @@ func (g *generator) compact() {
 	text := g.c.both("Compact "+render(r), func(e *endpoint) string {
 		ctx, cancel := limited()
 		defer cancel()
-		return answer(e.kv.Compact(ctx, r))
+		return renderResponse(e.kv.Compact(ctx, r))
 	})
 	if text[0] == '{' {
 		g.compacted = max(g.compacted, r.Revision)
@@ -312,14 +312,14 @@ func (g *generator) leaseStep() {
 		g.c.both("LeaseGrant "+render(r), func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.lease.LeaseGrant(ctx, r))
+			return renderResponse(e.lease.LeaseGrant(ctx, r))
 		})
 	case n < 6:
 		r := &pb.LeaseRevokeRequest{ID: id}
 		g.c.both("LeaseRevoke "+render(r), func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.lease.LeaseRevoke(ctx, r))
+			return renderResponse(e.lease.LeaseRevoke(ctx, r))
 		})
 	case n < 8:
 		r := &pb.LeaseTimeToLiveRequest{ID: id, Keys: g.chance(70)}
@@ -344,7 +344,7 @@ func (e *endpoint) timeToLive(r *pb.LeaseTimeToLiveRequest) string {
 			resp.TTL = resp.GrantedTTL
 		}
 	}
-	return answer(resp, err)
+	return renderResponse(resp, err)
 }
 
 // leases sorts by id, because the reference sorts by expiry, which differs by microseconds.
@@ -355,7 +355,7 @@ func (e *endpoint) leases() string {
 	if err == nil {
 		slices.SortFunc(resp.Leases, func(a, b *pb.LeaseStatus) int { return int(a.ID - b.ID) })
 	}
-	return answer(resp, err)
+	return renderResponse(resp, err)
 }
 
 func (g *generator) watchStep() {
@@ -423,7 +423,7 @@ func (g *generator) createWatcher() {
 }
 
 // tooLate watches from a compacted revision, on its own stream. After the reference has ended such
-// a watcher, the stream never answers a progress request again, so no one could wait for it.
+// a watcher, the stream never responds to a progress request again, so sync could not wait for it.
 func (g *generator) tooLate(r *pb.WatchCreateRequest) {
 	const own = 1000
 	openStream(g.c, own)
@@ -440,7 +440,7 @@ func (g *generator) tooLate(r *pb.WatchCreateRequest) {
 }
 
 func (g *generator) cancelWatcher() {
-	g.sync() // otherwise it is chance whether the last events are dropped
+	g.sync() // otherwise timing decides whether the last events are dropped
 	// Sort before choosing, because the order of the map is random: a seed must always give the same
 	// program.
 	slices.SortFunc(g.watchers, func(a, b watcherModel) int { return (a.stream-b.stream)*1000 + int(a.id-b.id) })
@@ -462,7 +462,7 @@ func (g *generator) sync() {
 		g.c.both("marker", func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.kv.Put(ctx, &pb.PutRequest{Key: []byte(markerKey)}))
+			return renderResponse(e.kv.Put(ctx, &pb.PutRequest{Key: []byte(markerKey)}))
 		})
 	}
 	revision := g.now()
@@ -486,7 +486,7 @@ func (g *generator) finish() {
 		g.c.both("final Range "+render(r), func(e *endpoint) string {
 			ctx, cancel := limited()
 			defer cancel()
-			return answer(e.kv.Range(ctx, r))
+			return renderResponse(e.kv.Range(ctx, r))
 		})
 	}
 	for _, id := range leaseIDs[1:] {

@@ -2,7 +2,7 @@
 // compares every response.
 //
 // The programs depend only on seeds. For a difference, it prints the seed, the step, the operation,
-// both answers, and a command to repeat it. The last line counts how many programs passed and
+// both responses, and a command to repeat it. The last line counts how many programs passed and
 // failed.
 //
 // Steps run one after another. Two correct servers may resolve a race differently, so other tests
@@ -45,7 +45,7 @@ func main() {
 	flag.Int64Var(&o.seed, "seed", -1, "run only this program")
 	flag.StringVar(&o.only, "only", "", "run only the fixed cases whose name matches, and no programs")
 	flag.StringVar(&o.skip, "skip", "", "leave out the fixed cases whose name matches")
-	flag.BoolVar(&o.selfcheck, "selfcheck", false, "prove that the harness can fail: spoil answers of a second reference in known ways, each must be noticed")
+	flag.BoolVar(&o.selfcheck, "selfcheck", false, "prove that the harness can fail: modify responses of a second reference in known ways, each must be noticed")
 	flag.BoolVar(&o.verbose, "v", false, "name every case")
 	flag.DurationVar(&o.budget, "budget", 0, "skip the programs that would start after this time; 0: no limit")
 	flag.IntVar(&o.failuresMax, "failures", 10, "stop after this many differences")
@@ -120,7 +120,7 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Member) (int, 
 	started := time.Now()
 	passed, failed, skipped, steps := 0, 0, 0, 0
 	dead := false // the subject has ended, so everything else fails
-	judge := func(name, repeat string, body func(*comparison)) {
+	runCase := func(name, repeat string, body func(*comparison)) {
 		c := &comparison{ref: ref, sub: sub}
 		begun := time.Now()
 		err := c.run(body)
@@ -163,7 +163,7 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Member) (int, 
 				fmt.Println("skip", named.name)
 				continue
 			}
-			judge("case "+named.name, fmt.Sprintf("-only '^%s$'", named.name), named.body)
+			runCase("case "+named.name, fmt.Sprintf("-only '^%s$'", named.name), named.body)
 		}
 	}
 	if o.only == "" {
@@ -177,7 +177,7 @@ func compareAll(o *options, ref, sub *endpoint, subServer *launch.Member) (int, 
 				fmt.Printf("the time of %v is over: %d of %d programs ran\n", o.budget, seed-first, o.seeds)
 				break
 			}
-			judge(fmt.Sprintf("seed %d", seed), fmt.Sprintf("-seed %d -ops %d", seed, o.ops), program(seed, o.ops))
+			runCase(fmt.Sprintf("seed %d", seed), fmt.Sprintf("-seed %d -ops %d", seed, o.ops), program(seed, o.ops))
 		}
 	}
 	fmt.Printf("%d steps compared in %v\n", steps, time.Since(started).Round(time.Millisecond))

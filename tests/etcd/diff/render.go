@@ -95,8 +95,8 @@ func renderError(err error) string {
 	return text
 }
 
-// answer renders the message or the error of a unary call.
-func answer(message proto.Message, err error) string {
+// renderResponse renders the message or the error of a unary call.
+func renderResponse(message proto.Message, err error) string {
 	if err != nil {
 		return renderError(err)
 	}

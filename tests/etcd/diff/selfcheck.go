@@ -9,23 +9,23 @@ import (
 	"google.golang.org/protobuf/proto"
 )
 
-// spoiler changes one kind of answer slightly. The comparison must detect it.
-type spoiler struct {
+// mutation changes one kind of response slightly. The comparison must detect it.
+type mutation struct {
 	name string
 	body func(*comparison)
 	grpc func(proto.Message)
 	http func([]byte) []byte
 }
 
-func spoilers() []spoiler {
-	seeds := func(c *comparison) { // several programs, so that each kind of answer occurs
+func mutations() []mutation {
+	seeds := func(c *comparison) { // several programs, so that each kind of response occurs
 		for seed := uint64(1); seed <= 6; seed++ {
 			if err := (&comparison{ref: c.ref, sub: c.sub}).run(program(seed, 120)); err != nil {
-				panic(&difference{what: err.Error()})
+				panic(&difference{description: err.Error()})
 			}
 		}
 	}
-	return []spoiler{
+	return []mutation{
 		{"nothing is spoiled", seeds, nil, nil},
 		{"count of a range is one more", seeds, func(m proto.Message) {
 			if r, ok := m.(*pb.RangeResponse); ok && r.Count > 3 {
@@ -113,7 +113,7 @@ func spoilers() []spoiler {
 // spoiler changes nothing and must pass; all others must be detected.
 func selfcheck(ref, sub *endpoint) (int, error) {
 	passed, failed := 0, 0
-	for i, s := range spoilers() {
+	for i, s := range mutations() {
 		sub.tamper, sub.tamperHTTP = s.grpc, s.http
 		err := (&comparison{ref: ref, sub: sub}).run(s.body)
 		if (err != nil) == (i > 0) {

@@ -26,14 +26,14 @@ type watchStream struct {
 
 	mu       sync.Mutex
 	changed  *sync.Cond
-	control  []string           // created and canceled answers, in order
+	control  []string           // created and canceled responses, in order
 	events   map[int64][]string // by watch id
 	last     map[int64]int64    // the newest revision each watcher saw
 	open     map[int64]bool     // the watcher's last response was a fragment with more to come
 	options  map[int64]*pb.WatchCreateRequest
-	pending  []*pb.WatchCreateRequest // creates sent and not yet answered, in order
+	pending  []*pb.WatchCreateRequest // create requests that await a response, in order
 	live     map[int64]bool
-	progress []int64 // header revisions of manual progress answers
+	progress []int64 // header revisions of manual progress responses
 	ended    string
 }
 
@@ -91,7 +91,7 @@ func (w *watchStream) record(resp *pb.WatchResponse) {
 		return
 	}
 	if len(resp.Events) == 0 {
-		return // periodic progress comes at any time
+		return // periodic progress notifications can arrive at any time
 	}
 	w.check(resp)
 	asked := w.options[id].GetPrevKv()
@@ -127,7 +127,7 @@ func (w *watchStream) check(resp *pb.WatchResponse) {
 	w.last[id], w.open[id] = last, resp.Fragment
 }
 
-// wait blocks until the condition holds or the time is over, and returns whether it holds.
+// wait blocks until the condition holds or the limit has passed, and returns whether it holds.
 func (w *watchStream) wait(limit time.Duration, condition func() bool) bool {
 	deadline := time.Now().Add(limit) // before the timer starts, so that the timer never ends too early
 	timer := time.AfterFunc(limit, func() {
@@ -205,7 +205,7 @@ func (w *watchStream) awaitProgress(revision int64) string {
 			return "stream ended: " + w.ended
 		}
 	}
-	return "no progress answer for the newest revision"
+	return "no progress response for the newest revision"
 }
 
 // report returns everything that was recorded, by watcher.

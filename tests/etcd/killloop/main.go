@@ -42,7 +42,7 @@ import (
 const (
 	uniqueWriters = 4
 	hotKeys       = 3
-	hotWriters    = 2 // each
+	hotWriters    = 2 // per key
 	pairWriters   = 2
 	lockers       = 3
 )
@@ -83,7 +83,7 @@ func run(o *options) (int, error) {
 	if err != nil {
 		return 2, err
 	}
-	l := &loop{o: o, rng: rand.New(rand.NewPCG(o.seed, 1)), dir: filepath.Join(scratch, "data"), book: newBook()}
+	l := &loop{o: o, rng: rand.New(rand.NewPCG(o.seed, 1)), dir: filepath.Join(scratch, "data"), ledger: newLedger()}
 	l.server = launch.New(o.command, l.dir, 1)[0]
 	// The client still reconnects for a moment after a kill, and must not reach another server.
 	l.server.Port = launch.Reserve()
@@ -115,10 +115,10 @@ func run(o *options) (int, error) {
 			fmt.Println("  " + problem)
 		}
 		fmt.Printf("  data directory: %s\n", l.dir)
-		break // problems after a lost write only repeat it
+		break // later problems would only be consequences of the lost write
 	}
 	l.server.Kill()
-	b := l.book
+	b := l.ledger
 	fmt.Printf("%d writes acknowledged, %d with unknown outcome, %d lock grants, %d leases, %d kills while starting, %v\n",
 		b.acked, b.unknown, b.grants, len(b.leases), l.earlyKills, time.Since(started).Round(time.Millisecond))
 	if o.check {
@@ -137,7 +137,7 @@ type loop struct {
 	rng        *rand.Rand
 	dir        string
 	server     *launch.Member
-	book       *book
+	ledger     *ledger
 	earlyKills int
 }
 
@@ -166,40 +166,40 @@ func (l *loop) round(round int) []string {
 		return []string{"start: " + err.Error()}
 	}
 	defer client.Close()
-	if problems := l.book.verify(client); len(problems) > 0 {
+	if problems := l.ledger.verify(client); len(problems) > 0 {
 		return problems
 	}
-	ackedBefore, grantsBefore := l.book.acked, l.book.grants
+	ackedBefore, grantsBefore := l.ledger.acked, l.ledger.grants
 	ctx, cancel := context.WithCancel(context.Background())
 	var group sync.WaitGroup
 	for i := range uniqueWriters {
-		group.Go(func() { l.book.writeUnique(ctx, client, round, i) })
+		group.Go(func() { l.ledger.writeUnique(ctx, client, round, i) })
 	}
 	for i := range hotKeys * hotWriters {
-		group.Go(func() { l.book.writeHot(ctx, client, i%hotKeys) })
+		group.Go(func() { l.ledger.writeHot(ctx, client, i%hotKeys) })
 	}
 	for i := range pairWriters {
-		group.Go(func() { l.book.writePairs(ctx, client, i) })
+		group.Go(func() { l.ledger.writePairs(ctx, client, i) })
 	}
 	for i := range lockers {
 		group.Go(func() {
 			// On a busy machine, a short session may expire. Then the locker begins another one.
 			for ctx.Err() == nil {
-				l.book.lockAndCount(ctx, client, fmt.Sprintf("r%d-%d", round, i))
+				l.ledger.lockAndCount(ctx, client, fmt.Sprintf("r%d-%d", round, i))
 			}
 		})
 	}
-	group.Go(func() { l.book.holdLease(ctx, client, round) })
+	group.Go(func() { l.ledger.holdLease(ctx, client, round) })
 	load := 100*time.Millisecond + time.Duration(l.rng.Int64N(int64(l.o.load)))
 	// Even on a slow machine, each kill must have acknowledged writes to lose. Every fifth round
 	// also lasts until the locks of killed holders have expired, and the lock is granted again.
 	err = l.server.Await(func() error {
-		l.book.mu.Lock()
-		defer l.book.mu.Unlock()
-		if l.book.acked == ackedBefore {
+		l.ledger.mu.Lock()
+		defer l.ledger.mu.Unlock()
+		if l.ledger.acked == ackedBefore {
 			return errors.New("no write was acknowledged")
 		}
-		if round%5 == 0 && l.book.grants == grantsBefore {
+		if round%5 == 0 && l.ledger.grants == grantsBefore {
 			return errors.New("the lock was not granted again")
 		}
 		return nil
@@ -216,7 +216,7 @@ func (l *loop) round(round int) []string {
 	if err != nil {
 		return []string{err.Error()}
 	}
-	if problems := l.book.takeProblems(); len(problems) > 0 {
+	if problems := l.ledger.takeProblems(); len(problems) > 0 {
 		return problems
 	}
 	if round == l.o.rounds { // check after the last kill, too
@@ -247,11 +247,11 @@ func (l *loop) last() []string {
 		return []string{"start: " + err.Error()}
 	}
 	defer client.Close()
-	return l.book.verify(client)
+	return l.ledger.verify(client)
 }
 
-// book contains everything that was acknowledged or read, so it must stay true.
-type book struct {
+// ledger records everything that was acknowledged or read, and must therefore survive a kill.
+type ledger struct {
 	mu       sync.Mutex
 	unique   map[string]int64 // key -> revision of its acknowledged write
 	maybe    map[string]bool  // unique keys with an unknown outcome
@@ -269,16 +269,16 @@ type book struct {
 	problems []string
 }
 
-func newBook() *book {
-	return &book{unique: map[string]int64{}, maybe: map[string]bool{}, hot: map[string]int64{}, pairs: map[string]int64{},
+func newLedger() *ledger {
+	return &ledger{unique: map[string]int64{}, maybe: map[string]bool{}, hot: map[string]int64{}, pairs: map[string]int64{},
 		content: map[int64]string{}, leases: map[int64]string{}, given: map[int64]bool{}}
 }
 
-func (b *book) problem(format string, args ...any) {
+func (b *ledger) problem(format string, args ...any) {
 	b.problems = append(b.problems, fmt.Sprintf(format, args...))
 }
 
-func (b *book) takeProblems() []string {
+func (b *ledger) takeProblems() []string {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	problems := b.problems
@@ -286,13 +286,13 @@ func (b *book) takeProblems() []string {
 	return problems
 }
 
-// sawRevision remembers the newest revision of a header. Answers overtake each other, so only the
-// maximum counts.
-func (b *book) sawRevision(revision int64) { b.revision = max(b.revision, revision) }
+// sawRevision remembers the newest revision of a header. Responses can arrive out of order, so it
+// keeps the maximum.
+func (b *ledger) sawRevision(revision int64) { b.revision = max(b.revision, revision) }
 
 // sawContent checks that a revision is used for only one content. Keys of one transaction share a
 // revision, so the key is part of the content.
-func (b *book) sawContent(revision int64, owner, key, value string) {
+func (b *ledger) sawContent(revision int64, owner, key, value string) {
 	mine := owner + "|" + key + "=" + value
 	first, known := b.content[revision]
 	if !known {
@@ -323,7 +323,7 @@ func bounded(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(ctx, launch.Timeout)
 }
 
-func (b *book) writeUnique(ctx context.Context, client *clientv3.Client, round, writer int) {
+func (b *ledger) writeUnique(ctx context.Context, client *clientv3.Client, round, writer int) {
 	for n := 0; ctx.Err() == nil; n++ {
 		key := fmt.Sprintf("unique/%03d/%d/%06d", round, writer, n)
 		call, cancel := bounded(ctx)
@@ -349,7 +349,7 @@ func (b *book) writeUnique(ctx context.Context, client *clientv3.Client, round, 
 
 // writeHot increases a number by compare-and-set, so it grows by one for each success, no matter
 // who wins.
-func (b *book) writeHot(ctx context.Context, client *clientv3.Client, index int) {
+func (b *ledger) writeHot(ctx context.Context, client *clientv3.Client, index int) {
 	key := fmt.Sprintf("hot/%d", index)
 	for ctx.Err() == nil {
 		call, cancel := bounded(ctx)
@@ -373,7 +373,7 @@ func (b *book) writeHot(ctx context.Context, client *clientv3.Client, index int)
 			if b.hot[key] >= number+1 {
 				// Another writer may already have got a larger number, but never the same one.
 				if first, known := b.content[resp.Header.Revision]; known {
-					b.problem("K3: revision %d answered twice: %s and %s=%s", resp.Header.Revision, first, key, next)
+					b.problem("K3: revision %d returned twice: %s and %s=%s", resp.Header.Revision, first, key, next)
 				}
 			}
 			b.hot[key] = max(b.hot[key], number+1)
@@ -391,7 +391,7 @@ func (b *book) writeHot(ctx context.Context, client *clientv3.Client, index int)
 
 // writePairs writes one number to two keys in one transaction, and deletes a third key that exists
 // only in between.
-func (b *book) writePairs(ctx context.Context, client *clientv3.Client, writer int) {
+func (b *ledger) writePairs(ctx context.Context, client *clientv3.Client, writer int) {
 	name := fmt.Sprintf("pair/%d", writer)
 	b.mu.Lock()
 	number := b.pairs[name]
@@ -426,7 +426,7 @@ const (
 // lockAndCount takes the mutex with the recipe of the client library, and increases the counter.
 // The write requires only the ownership, and does not compare the counter. So a second holder would
 // repeat a number, or bring back an older token.
-func (b *book) lockAndCount(ctx context.Context, client *clientv3.Client, owner string) {
+func (b *ledger) lockAndCount(ctx context.Context, client *clientv3.Client, owner string) {
 	session, err := concurrency.NewSession(client, concurrency.WithTTL(2), concurrency.WithContext(ctx))
 	if err != nil {
 		return
@@ -466,7 +466,8 @@ func (b *book) lockAndCount(ctx context.Context, client *clientv3.Client, owner 
 			if previous > token {
 				b.problem("K5: the owner with token %d read a register written under the later token %d", token, previous)
 			}
-			// Two holders at once both know the same count, so `known` alone would miss them.
+			// Two simultaneous holders would both read the same count, so `known` alone would miss
+			// them.
 			if count+1 <= known || b.given[count+1] {
 				b.problem("K5: count %d was given twice, now to %s", count+1, owner)
 			}
@@ -490,7 +491,7 @@ func (b *book) lockAndCount(ctx context.Context, client *clientv3.Client, owner 
 	}
 }
 
-func (b *book) readRegister(count, token int64) {
+func (b *ledger) readRegister(count, token int64) {
 	b.counter = max(b.counter, count)
 	b.token = max(b.token, token)
 }
@@ -518,7 +519,7 @@ func parseRegister(got *clientv3.GetResponse) (count, token int64) {
 }
 
 // holdLease grants a long lease with one key. Both must survive the kill.
-func (b *book) holdLease(ctx context.Context, client *clientv3.Client, round int) {
+func (b *ledger) holdLease(ctx context.Context, client *clientv3.Client, round int) {
 	call, cancel := bounded(ctx)
 	defer cancel()
 	lease, err := client.Grant(call, 3600)
@@ -534,8 +535,8 @@ func (b *book) holdLease(ctx context.Context, client *clientv3.Client, round int
 	b.mu.Unlock()
 }
 
-// verify reads everything at one revision after a restart, and compares it with the book.
-func (b *book) verify(client *clientv3.Client) []string {
+// verify reads everything at one revision after a restart, and compares it with the ledger.
+func (b *ledger) verify(client *clientv3.Client) []string {
 	ctx, cancel := context.WithTimeout(context.Background(), launch.Timeout)
 	defer cancel()
 	all, err := client.Get(ctx, "", clientv3.WithPrefix())
@@ -567,7 +568,7 @@ func (b *book) verify(client *clientv3.Client) []string {
 	return b.takeProblems()
 }
 
-func (b *book) verifyUnique(values map[string]string, modified map[string]int64) {
+func (b *ledger) verifyUnique(values map[string]string, modified map[string]int64) {
 	for key, revision := range b.unique {
 		if values[key] != key {
 			b.problem("K1: acknowledged write %s is lost", key)
@@ -597,7 +598,7 @@ func (b *book) verifyUnique(values map[string]string, modified map[string]int64)
 	}
 }
 
-func (b *book) verifyHot(values map[string]string, modified map[string]int64) {
+func (b *ledger) verifyHot(values map[string]string, modified map[string]int64) {
 	for index := range hotKeys {
 		key := fmt.Sprintf("hot/%d", index)
 		number, _ := strconv.ParseInt(values[key], 10, 64)
@@ -616,7 +617,7 @@ func (b *book) verifyHot(values map[string]string, modified map[string]int64) {
 	}
 }
 
-func (b *book) verifyPairs(values map[string]string, modified map[string]int64) {
+func (b *ledger) verifyPairs(values map[string]string, modified map[string]int64) {
 	for writer := range pairWriters {
 		name := fmt.Sprintf("pair/%d", writer)
 		left, right := values[name+"/left"], values[name+"/right"]
@@ -631,7 +632,7 @@ func (b *book) verifyPairs(values map[string]string, modified map[string]int64) 
 	}
 }
 
-func (b *book) verifyRegister(all *clientv3.GetResponse, values map[string]string, modified map[string]int64) {
+func (b *ledger) verifyRegister(all *clientv3.GetResponse, values map[string]string, modified map[string]int64) {
 	var count, token int64
 	_, _ = fmt.Sscan(values[register], &count, &token)
 	if count < b.counter {
@@ -652,7 +653,7 @@ func (b *book) verifyRegister(all *clientv3.GetResponse, values map[string]strin
 	}
 }
 
-func (b *book) verifyLeases(ctx context.Context, client *clientv3.Client, leases map[int64]string, values map[string]string) {
+func (b *ledger) verifyLeases(ctx context.Context, client *clientv3.Client, leases map[int64]string, values map[string]string) {
 	for id, key := range leases {
 		state, err := client.TimeToLive(ctx, clientv3.LeaseID(id), clientv3.WithAttachedKeys())
 		b.mu.Lock()

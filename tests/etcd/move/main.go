@@ -83,7 +83,7 @@ func run(only string) int {
 		mu    sync.Mutex
 		group sync.WaitGroup
 	)
-	// The first test mostly waits, so the others run beside it.
+	// The first test mostly waits, so the other tests run in parallel with it.
 	slots := make(chan struct{}, 3)
 	for _, t := range tests {
 		if !wanted.MatchString(t.name) {
@@ -170,7 +170,7 @@ func moveOut(dir string, ours *server) error {
 		return err
 	}
 	defer theirs.stop()
-	return same(want, theirs.client)
+	return assertSameState(want, theirs.client)
 }
 
 func gateway(dir string) error {
@@ -182,13 +182,13 @@ func gateway(dir string) error {
 	if err := fill(ours.client); err != nil {
 		return err
 	}
-	answer, err := http.Post("http://"+ours.Addr()+"/v3/maintenance/snapshot", "application/json", strings.NewReader("{}"))
+	response, err := http.Post("http://"+ours.Addr()+"/v3/maintenance/snapshot", "application/json", strings.NewReader("{}"))
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
+	defer response.Body.Close()
 	var whole []byte
-	lines := json.NewDecoder(answer.Body)
+	lines := json.NewDecoder(response.Body)
 	for {
 		var line struct {
 			Result struct {
@@ -257,7 +257,7 @@ func moveIn(dir string, source func(*server) ([]string, error)) error {
 		return err
 	}
 	defer ours.stop()
-	return same(want, ours.client)
+	return assertSameState(want, ours.client)
 }
 
 // inFollowing copies an etcd that continues to run. Its short lease is renewed for longer than its
@@ -278,12 +278,12 @@ func inFollowing(dir string) error {
 	if err != nil {
 		return err
 	}
-	answers, err := theirs.client.KeepAlive(ctx, short.ID)
+	responses, err := theirs.client.KeepAlive(ctx, short.ID)
 	if err != nil {
 		return err
 	}
 	go func() {
-		for range answers {
+		for range responses {
 		}
 	}()
 	if _, err := theirs.client.Put(ctx, "renewed", "v", clientv3.WithLease(short.ID)); err != nil {
@@ -336,14 +336,14 @@ func inFollowing(dir string) error {
 		return err
 	}
 	defer ours.stop()
-	if answers, err = ours.client.KeepAlive(ctx, short.ID); err != nil {
+	if responses, err = ours.client.KeepAlive(ctx, short.ID); err != nil {
 		return err
 	}
 	go func() {
-		for range answers {
+		for range responses {
 		}
 	}()
-	return same(want, ours.client)
+	return assertSameState(want, ours.client)
 }
 
 // cut ends the connection after nine tenths of a snapshot.
@@ -687,9 +687,9 @@ func (s *state) addUsers(ctx context.Context, client *clientv3.Client) error {
 	return nil
 }
 
-// same compares the state of a server with the expected one, and then writes: this must get the
-// next revision.
-func same(want *state, client *clientv3.Client) error {
+// assertSameState compares the state of a server with the expected one, and then checks that a
+// write gets the next revision.
+func assertSameState(want *state, client *clientv3.Client) error {
 	got, err := stateOf(client)
 	if err != nil {
 		return err

@@ -60,7 +60,7 @@ def main(setup):
     add_rows(setup, 0)
     setup.kill_leader()
     add_rows(setup, COUNT)
-    # Each of them exits if its session expires.
+    # The master and the region server each exit if their session expires.
     assert master.poll() is None and regions.poll() is None
     kill(regions)
     print("the region server was killed", flush=True)

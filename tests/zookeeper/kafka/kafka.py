@@ -65,7 +65,7 @@ def main(setup):
     produce(setup, ports, "orders", COUNT)
     kill(brokers[0])
     print("a broker was killed", flush=True)
-    # The other one becomes the controller when the session of the first has ended.
+    # The second broker becomes the controller when the session of the first has ended.
     produce(setup, ports[1:], "orders", 2 * COUNT)
     expect(setup, ports[1:], "orders", 3 * COUNT)
 

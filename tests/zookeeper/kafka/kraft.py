@@ -53,8 +53,8 @@ class Kafka:
         self.setup.write("controller.log", "")
         self.controller = self.setup.start("controller", java("kafka.Kafka", file))
 
-    def await_log(self, what, log, pattern):
-        until(what, lambda: bool(re.search(pattern, self.setup.read(log))))
+    def await_log(self, description, log, pattern):
+        until(description, lambda: bool(re.search(pattern, self.setup.read(log))))
 
     def zookeeper(self, *command):
         # Without the wait, the command fails if the shell tries the killed member first.
@@ -101,7 +101,7 @@ def main(setup):
     kafka.add_topic("before")
     kafka.migrate()
     setup.kill_leader()
-    # This topic only survives the way back if the controller has copied it to ZooKeeper.
+    # This topic only survives the rollback if the controller has copied it to ZooKeeper.
     kafka.add_topic("during")
     until("the new topic is in ZooKeeper", lambda: "during" in kafka.zookeeper("ls", "/brokers/topics"))
     kafka.revert()

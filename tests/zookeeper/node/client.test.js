@@ -17,8 +17,8 @@ function call(client, method, ...args) {
   });
 }
 
-function refused(answer, name) {
-  return assert.rejects(answer, { code: Exception[name] });
+function refused(response, name) {
+  return assert.rejects(response, { code: Exception[name] });
 }
 
 /** A watcher, and a promise of the type and path of its event. */
@@ -82,7 +82,7 @@ check("data may be missing, or nearly a megabyte", async (client) => {
 });
 
 check("mkdirp, getChildren, listSubTreeBFS and removeRecursive walk a tree", async (client) => {
-  // With ZooKeeper too, this client walks only one level down.
+  // This client descends only one level, even with the real ZooKeeper.
   await call(client, "mkdirp", "/a/b");
   await call(client, "mkdirp", "/a/d");
   const [children, stat] = await call(client, "getChildren", "/a");
@@ -175,8 +175,8 @@ check("300 clients read 40 nodes each, and the first request of each has xid 0",
   const read = async () => {
     const reader = await connect();
     assert.equal(reader.connectionManager.xid, 0);
-    const answers = await Promise.all(paths.map((path) => call(reader, "getData", path)));
-    assert.deepEqual(answers.map(([data]) => data.toString()), paths);
+    const responses = await Promise.all(paths.map((path) => call(reader, "getData", path)));
+    assert.deepEqual(responses.map(([data]) => data.toString()), paths);
   };
   await Promise.all(Array.from({ length: 300 }, read));
 });

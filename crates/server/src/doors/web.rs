@@ -22,7 +22,7 @@ macro_rules! files {
 
 const FILES: [(&str, &str); 21] = files! {
     "data.js" "diff.js" "dom.js" "events.js" "icon.svg" "lanes.js" "lists.js" "live.js" "locks.js" "login.js"
-    "main.js" "members.js" "now.js" "question.js" "rights.js" "search.js" "server.js" "services.js" "style.css"
+    "main.js" "members.js" "now.js" "dialog.js" "permissions.js" "search.js" "server.js" "services.js" "style.css"
     "users.js" "work.js"
 };
 

@@ -33,8 +33,8 @@ async fn connect() -> Result<Client> {
     connect_as(user.as_ref().map(|(name, password)| (name.as_str(), password.as_str())), &endpoints()).await
 }
 
-fn refused<T>(answer: std::result::Result<T, Error>, text: &str) {
-    let error = answer.err().expect("it must be refused").to_string();
+fn refused<T>(response: std::result::Result<T, Error>, text: &str) {
+    let error = response.err().expect("it must be refused").to_string();
     assert!(error.contains(text), "{error}");
 }
 

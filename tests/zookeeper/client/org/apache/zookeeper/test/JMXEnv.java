@@ -4,7 +4,7 @@ import java.util.Set;
 import javax.management.MBeanServerConnection;
 import javax.management.ObjectName;
 
-/** The tests look at the insides of a Java server here. Tenure has none. */
+/** A stub: ZooKeeper's tests use this class to inspect a Java server, which Tenure is not. */
 public class JMXEnv {
     public static void setUp() {}
 

@@ -56,12 +56,12 @@ public class TestingZooKeeperServer implements Closeable {
                     .map(it -> "n" + it.getServerId() + "=127.0.0.1:" + it.getQuorumPort()).collect(Collectors.joining(","))));
         }
         member = new Member(spec.getDataDirectory(), port, flags);
-        while (member.isRunning() && !answers()) {
+        while (member.isRunning() && !responds()) {
             Thread.sleep(20);
         }
     }
 
-    private boolean answers() {
+    private boolean responds() {
         try (Socket socket = new Socket()) {
             socket.connect(new InetSocketAddress("127.0.0.1", port), 100);
             socket.getOutputStream().write("ruok".getBytes(StandardCharsets.US_ASCII));

@@ -1,12 +1,13 @@
 // What the user of the page may see and do.
 //
-// The member decides, and lists only contain what the user may see. With the permissions, the page
-// can tell an empty list from a hidden one, and explain a refusal before the user tries.
+// The member enforces permissions, and lists only contain what the user may see. The page uses the
+// permissions to distinguish an empty list from a hidden one, and to explain a denial before the
+// user tries.
 
 import { h } from "./dom.js";
 import { access, namespace } from "./server.js";
 
-/** The kinds of permissions, in words. */
+/** Display names for the kinds of permissions. */
 export const KINDS = {
   keys: "keys",
   locks: "locks",
@@ -18,7 +19,7 @@ export const KINDS = {
   configs: "settings",
   services: "services",
   sessions: "sessions of other users",
-  nodes: "nodes",
+  nodes: "znodes",
   members: "members",
   backups: "backups",
   history: "the history of keys",
@@ -33,7 +34,10 @@ export const isRoot = () => access.mode !== "on" || access.roles.includes("root"
 // The server compares names by their bytes. Here each byte becomes one character.
 const toBytes = text => Array.from(new TextEncoder().encode(text), byte => String.fromCharCode(byte)).join("");
 
-/** The range of names with this prefix. Its end is excluded; undefined: it has no end. */
+/**
+ * The range of names with this prefix. The end is exclusive, or undefined if the range is
+ * unbounded.
+ */
 function below(prefix) {
   const head = prefix.replace(/\xff+$/, "");
   const end = head && head.slice(0, -1) + String.fromCharCode(head.charCodeAt(head.length - 1) + 1);
@@ -49,7 +53,10 @@ function range({ prefix, name, key, range_end: end }) {
 
 const granted = (verb, kind) =>
   access.permissions.filter(
-    right => right[verb] && right.kind === kind && (OF_CLUSTER.includes(kind) || right.namespace === stored(namespace)),
+    permission =>
+      permission[verb] &&
+      permission.kind === kind &&
+      (OF_CLUSTER.includes(kind) || permission.namespace === stored(namespace)),
   );
 
 /** Permissions in the namespace `default` have an empty namespace. */
@@ -58,7 +65,7 @@ const stored = name => (name === "default" ? "" : name);
 export const may = (verb, kind) => isRoot() || granted(verb, kind).length > 0;
 
 /** Whether the user may read all names of a kind that begin with `prefix`. */
-export function sees(kind, prefix = "") {
+export function mayReadAll(kind, prefix = "") {
   if (isRoot()) return true;
   const [first, end] = below(toBytes(prefix));
   // Names are not empty, so a zero byte is the first possible one.
@@ -81,14 +88,14 @@ export function names({ prefix, name, key, range_end: end }) {
   return ["all from ", h("code", {}, first), last === "\0" ? "" : [" to before ", h("code", {}, last)]];
 }
 
-/** The same names as flags of `tenure role grant`. */
+/** The flags of `tenure role grant` that select a permission's names. */
 export const flags = ({ prefix, name }) => (name ? ["--name", name] : prefix ? ["--prefix", prefix] : []);
 
-/** The permissions to read some of the names that begin with `prefix`. */
-export function seen(kind, prefix) {
+/** The user's read permissions that overlap the names beginning with `prefix`. */
+export function readPermissions(kind, prefix) {
   const [first, end] = below(toBytes(prefix));
-  return granted("read", kind).filter(right => {
-    const [from, to] = range(right);
+  return granted("read", kind).filter(permission => {
+    const [from, to] = range(permission);
     return (end === undefined || from < end) && (to === undefined || to > first);
   });
 }

@@ -20,9 +20,9 @@ import (
 	"tenure.dev/tests/launch"
 )
 
-// ends contains the data of the members after the last heal, when all abandoned leases must have
-// ended.
-type ends struct {
+// finalState contains the data of the members after the last heal, when all abandoned leases must
+// have ended.
+type finalState struct {
 	revision int64
 	images   [][]*mvccpb.KeyValue // the data of each member at that revision, read from the member itself
 }
@@ -31,13 +31,13 @@ type ends struct {
 // new leader gives it its whole TTL again, and ends it slightly late.
 const leaseGrace = 5 * time.Second
 
-// readEnds waits until the abandoned leases have ended. It then reads every register as part of
-// the history, and the data of each member.
-func readEnds(c *cluster, h *history) (*ends, error) {
+// readFinalState waits until the abandoned leases have ended. It then reads every register as part
+// of the history, and the data of each member.
+func readFinalState(c *cluster, h *history) (*finalState, error) {
 	if _, err := c.progress(all(len(c.members)), progressLimit); err != nil {
 		return nil, err
 	}
-	// If a lease remains, judgeAbandoned reports its keys.
+	// If a lease remains, checkAbandoned reports its keys.
 	_ = launch.Until(launch.Limit(leaseTTL*time.Second+leaseGrace), func() error {
 		return c.call(0, progressLimit, func(ctx context.Context, conn *grpc.ClientConn) error {
 			list, err := pb.NewLeaseClient(conn).LeaseLeases(ctx, &pb.LeaseLeasesRequest{})
@@ -47,7 +47,7 @@ func readEnds(c *cluster, h *history) (*ends, error) {
 			return err
 		})
 	})
-	e := &ends{}
+	e := &finalState{}
 	if err := despiteElections(func() error { return c.readRegisters(h, e) }); err != nil {
 		return nil, err
 	}
@@ -61,7 +61,7 @@ func readEnds(c *cluster, h *history) (*ends, error) {
 	return e, nil
 }
 
-func (c *cluster) readRegisters(h *history, e *ends) error {
+func (c *cluster) readRegisters(h *history, e *finalState) error {
 	keys := map[string]bool{}
 	for _, o := range h.ops {
 		keys[o.Key] = true
@@ -130,12 +130,12 @@ func (v *verdict) err() error {
 	if len(v.problems) == 0 {
 		return nil
 	}
-	shown := v.problems[:min(len(v.problems), 8)]
+	lines := v.problems[:min(len(v.problems), 8)]
 	more := ""
-	if len(v.problems) > len(shown) {
-		more = fmt.Sprintf("\n  and %d more", len(v.problems)-len(shown))
+	if len(v.problems) > len(lines) {
+		more = fmt.Sprintf("\n  and %d more", len(v.problems)-len(lines))
 	}
-	return errors.New(strings.Join(shown, "\n  ") + more)
+	return errors.New(strings.Join(lines, "\n  ") + more)
 }
 
 // The names of the checks.
@@ -155,10 +155,10 @@ const (
 	byImages    = "all members have the same data"
 )
 
-func judge(h *history, e *ends, evidence string) []*verdict {
+func checkHistory(h *history, e *finalState, evidence string) []*verdict {
 	return []*verdict{
-		judgeRegisters(h, evidence), judgeRevisions(h), judgeContents(h, e), judgeRefused(h, e), judgeAdditions(h, e), judgeStale(h),
-		judgeHolds(h), judgeTokens(h), judgeCounts(h, e), judgeLeases(h), judgeAbandoned(h, e), judgeEvents(h, e), judgeImages(e),
+		checkRegisters(h, evidence), checkRevisions(h), checkContents(h, e), checkRefused(h, e), checkAdditions(h, e), checkStale(h),
+		checkHolds(h), checkTokens(h), checkCounts(h, e), checkLeases(h), checkAbandoned(h, e), checkEvents(h, e), checkImages(e),
 	}
 }
 
@@ -167,7 +167,7 @@ var model = porcupine.Model{
 	Init: func() any { return "" },
 	Step: func(state, input, output any) (bool, any) {
 		there, in, out := state.(string), input.(op), output.(op)
-		known := out.Outcome == answered
+		known := out.Outcome == acknowledged
 		switch in.Kind {
 		case read:
 			return there == out.Got, there
@@ -193,7 +193,7 @@ var model = porcupine.Model{
 func observed(h *history) map[string]bool {
 	seen := map[string]bool{}
 	for _, o := range h.ops {
-		if o.Outcome == answered {
+		if o.Outcome == acknowledged {
 			seen[o.Got] = true
 		}
 	}
@@ -203,28 +203,28 @@ func observed(h *history) map[string]bool {
 	return seen
 }
 
-// puzzle returns the calls on one register for the checker. Calls with an unknown outcome may take
-// effect at any later time, or never. An unknown write whose value was never read is left out.
-// Every answered change returns the value that it has replaced. So if the history is linearizable
-// with that write, it is linearizable without it, too.
-func puzzle(ops []op, seen map[string]bool) []porcupine.Operation {
+// checkerInput returns the calls on one register for the checker. Calls with an unknown outcome may
+// take effect at any later time, or never. An unknown write whose value was never read is left out.
+// Every acknowledged change returns the value that it has replaced. So if the history is
+// linearizable with that write, it is linearizable without it, too.
+func checkerInput(ops []op, seen map[string]bool) []porcupine.Operation {
 	var list []porcupine.Operation
 	for i, o := range ops {
-		ends := o.Return
+		finalState := o.Return
 		switch {
 		case o.Outcome == refused, o.Outcome == unknown && o.Kind == read:
 			continue
 		case o.Outcome == unknown && (o.Kind == write || o.Kind == swap) && !seen[o.Arg]:
 			continue
 		case o.Outcome == unknown:
-			ends = math.MaxInt64
+			finalState = math.MaxInt64
 		}
-		list = append(list, porcupine.Operation{ClientId: i, Input: o, Call: o.Call, Output: o, Return: ends})
+		list = append(list, porcupine.Operation{ClientId: i, Input: o, Call: o.Call, Output: o, Return: finalState})
 	}
 	return list
 }
 
-func judgeRegisters(h *history, evidence string) *verdict {
+func checkRegisters(h *history, evidence string) *verdict {
 	v := &verdict{name: byRegisters}
 	registers := map[string][]op{}
 	for _, o := range h.ops {
@@ -232,7 +232,7 @@ func judgeRegisters(h *history, evidence string) *verdict {
 	}
 	seen := observed(h)
 	for key, ops := range registers {
-		list := puzzle(ops, seen)
+		list := checkerInput(ops, seen)
 		switch porcupine.CheckOperationsTimeout(model, list, 5*time.Minute) {
 		case porcupine.Ok:
 			continue
@@ -263,22 +263,22 @@ func explain(list []porcupine.Operation, ops []op, file string) string {
 		}
 	}
 	slices.SortFunc(list, func(a, b porcupine.Operation) int { return int(a.Return/1000 - b.Return/1000) })
-	var shown []string
+	var lines []string
 	for i, o := range list {
 		if i >= reached-3 && i <= reached+2 {
-			shown = append(shown, fmt.Sprint(o.Output))
+			lines = append(lines, fmt.Sprint(o.Output))
 		}
 	}
-	return fmt.Sprintf("%d of %d calls have a valid order, then:\n    %s", reached, len(list), strings.Join(shown, "\n    "))
+	return fmt.Sprintf("%d of %d calls have a valid order, then:\n    %s", reached, len(list), strings.Join(lines, "\n    "))
 }
 
-// judgeRevisions: a response never has a lower revision than a response that came before its call
+// checkRevisions: a response never has a lower revision than a response that came before its call
 // was sent, even at another member.
-func judgeRevisions(h *history) *verdict {
+func checkRevisions(h *history) *verdict {
 	v := &verdict{name: byRevisions}
 	byCall, byReturn := []op{}, []op{}
 	for _, o := range h.ops {
-		if o.Outcome == answered {
+		if o.Outcome == acknowledged {
 			byCall, byReturn = append(byCall, o), append(byReturn, o)
 		}
 	}
@@ -299,9 +299,9 @@ func judgeRevisions(h *history) *verdict {
 	return v
 }
 
-// judgeContents: every client sees the same mod_revision for a value, and the same value for a
+// checkContents: every client sees the same mod_revision for a value, and the same value for a
 // mod_revision.
-func judgeContents(h *history, e *ends) *verdict {
+func checkContents(h *history, e *finalState) *verdict {
 	v := &verdict{name: byContents}
 	revisions, values := map[string]int64{}, map[string]string{}
 	check := func(key, value string, revision int64, where string) {
@@ -312,14 +312,14 @@ func judgeContents(h *history, e *ends) *verdict {
 			v.add("%s=%s has mod_revision %d and, %s, %d", key, value, first, where, revision)
 		}
 		revisions[key+"="+value] = revision
-		place := fmt.Sprintf("%s@%d", key, revision)
-		if first, known := values[place]; known && first != value {
-			v.add("%s is %s and, %s, %s", place, first, where, value)
+		describeNetwork := fmt.Sprintf("%s@%d", key, revision)
+		if first, known := values[describeNetwork]; known && first != value {
+			v.add("%s is %s and, %s, %s", describeNetwork, first, where, value)
 		}
-		values[place] = value
+		values[describeNetwork] = value
 	}
 	for _, o := range h.ops {
-		if o.Outcome != answered {
+		if o.Outcome != acknowledged {
 			continue
 		}
 		check(o.Key, o.Got, o.GotRev, "in a response")
@@ -341,8 +341,8 @@ func judgeContents(h *history, e *ends) *verdict {
 	return v
 }
 
-// judgeRefused: no change takes effect that the server has refused.
-func judgeRefused(h *history, e *ends) *verdict {
+// checkRefused: a change that the server has refused never takes effect.
+func checkRefused(h *history, e *finalState) *verdict {
 	v := &verdict{name: byRefused}
 	seen := observed(h)
 	for _, o := range h.ops {
@@ -359,7 +359,7 @@ func judgeRefused(h *history, e *ends) *verdict {
 	return v
 }
 
-func (e *ends) keys() map[string]*mvccpb.KeyValue {
+func (e *finalState) keys() map[string]*mvccpb.KeyValue {
 	there := map[string]*mvccpb.KeyValue{}
 	for _, kv := range e.images[0] {
 		there[string(kv.Key)] = kv
@@ -367,13 +367,13 @@ func (e *ends) keys() map[string]*mvccpb.KeyValue {
 	return there
 }
 
-func judgeAdditions(h *history, e *ends) *verdict {
+func checkAdditions(h *history, e *finalState) *verdict {
 	v := &verdict{name: byAdditions}
 	there := e.keys()
 	for _, a := range h.added {
 		kv := there[a.Key]
 		switch {
-		case a.Outcome != answered:
+		case a.Outcome != acknowledged:
 		case kv == nil:
 			v.add("%s was acknowledged at revision %d, but is lost", a.Key, a.Rev)
 		case kv.ModRevision != a.Rev || string(kv.Value) != a.Key || kv.Version != 1:
@@ -383,7 +383,7 @@ func judgeAdditions(h *history, e *ends) *verdict {
 	return v
 }
 
-func judgeStale(h *history) *verdict {
+func checkStale(h *history) *verdict {
 	v := &verdict{name: byStale}
 	written := map[string]bool{"": true}
 	for _, o := range h.ops {
@@ -425,7 +425,7 @@ func livesOf(reads []staleRead) map[[2]int][]staleRead {
 	return lives
 }
 
-func judgeHolds(h *history) *verdict {
+func checkHolds(h *history) *verdict {
 	v := &verdict{name: byHolds}
 	for before, after := range successions(h) {
 		if after.From < before.Until {
@@ -436,7 +436,7 @@ func judgeHolds(h *history) *verdict {
 	return v
 }
 
-func judgeTokens(h *history) *verdict {
+func checkTokens(h *history) *verdict {
 	v := &verdict{name: byTokens}
 	for before, after := range successions(h) {
 		if after.Token <= before.Token {
@@ -462,12 +462,12 @@ func successions(h *history) func(func(hold, hold) bool) {
 	}
 }
 
-func judgeCounts(h *history, e *ends) *verdict {
+func checkCounts(h *history, e *finalState) *verdict {
 	v := &verdict{name: byCounts}
 	tokens := map[int64]int64{}
 	highest := int64(0)
 	for _, c := range h.counts {
-		if c.Outcome != answered {
+		if c.Outcome != acknowledged {
 			continue
 		}
 		if token, known := tokens[c.Number]; known {
@@ -491,15 +491,15 @@ func judgeCounts(h *history, e *ends) *verdict {
 	return v
 }
 
-// judgeLeases: no client learns that a lease is gone before its TTL has passed since the last
+// checkLeases: no client learns that a lease is gone before its TTL has passed since the last
 // successful renewal was sent.
-func judgeLeases(h *history) *verdict {
+func checkLeases(h *history) *verdict {
 	v := &verdict{name: byLeases}
 	deadlines, ended := map[int64]int64{}, map[int64]bool{}
 	events := slices.Clone(h.leases)
 	slices.SortFunc(events, func(a, b leaseEvent) int { return int(a.Return - b.Return) })
 	for _, e := range events {
-		switch e.What {
+		switch e.Kind {
 		case granted:
 			deadlines[e.Lease] = max(deadlines[e.Lease], e.Call+e.TTL*int64(time.Second))
 		case revoking:
@@ -513,8 +513,8 @@ func judgeLeases(h *history) *verdict {
 	return v
 }
 
-// judgeAbandoned: leases that are no longer renewed end, with their keys.
-func judgeAbandoned(h *history, e *ends) *verdict {
+// checkAbandoned: leases that are no longer renewed end, with their keys.
+func checkAbandoned(h *history, e *finalState) *verdict {
 	v := &verdict{name: byAbandoned}
 	left := map[int64]bool{}
 	for _, event := range h.leases {
@@ -528,9 +528,9 @@ func judgeAbandoned(h *history, e *ends) *verdict {
 	return v
 }
 
-// judgeEvents: up to its last event, each watcher got every key once, in the order of the
+// checkEvents: up to its last event, each watcher got every key once, in the order of the
 // revisions.
-func judgeEvents(h *history, e *ends) *verdict {
+func checkEvents(h *history, e *finalState) *verdict {
 	v := &verdict{name: byEvents}
 	last, received := map[int]int64{}, map[int]map[string]int64{}
 	there := e.keys()
@@ -557,7 +557,7 @@ func judgeEvents(h *history, e *ends) *verdict {
 	return v
 }
 
-func judgeImages(e *ends) *verdict {
+func checkImages(e *finalState) *verdict {
 	v := &verdict{name: byImages}
 	for i, image := range e.images {
 		if len(image) != len(e.images[0]) {

@@ -14,48 +14,48 @@ import (
 	"tenure.dev/tests/launch"
 )
 
-// door is a proxy between the client and one member. It only copies bytes, so it works for HTTP/1.1
-// and gRPC. The weather is set for each direction separately.
+// proxy sits between the client and one member, and injects network faults. It only copies bytes,
+// so it works for HTTP/1.1 and gRPC. Each direction has its own condition.
 //
-// Held bytes arrive when the weather improves, as if the network had sent them again. Lost bytes
-// never arrive: the connections of that time are closed when the weather changes.
-type door struct {
+// Held bytes arrive when the fault ends, as if the network had retransmitted them. Lost bytes never
+// arrive: the affected connections are closed when the condition changes.
+type proxy struct {
 	address, member string
 
-	mu       sync.Mutex
-	listener net.Listener // nil: connections are refused
-	weather  [2]weather   // of requests and answers
-	changed  chan struct{}
-	links    map[*link]struct{}
+	mu        sync.Mutex
+	listener  net.Listener // nil: connections are refused
+	condition [2]condition // for requests and for responses
+	changed   chan struct{}
+	links     map[*link]struct{}
 }
 
 type direction int
 
 const (
 	requests direction = iota
-	answers
+	responses
 )
 
-// weather decides what happens to bytes.
-type weather struct {
+// condition determines whether bytes are delivered, delayed, held or lost.
+type condition struct {
 	held, lost bool
 	late       time.Duration
 }
 
-// link is one connection through the door.
+// link is one connection through the proxy.
 type link struct {
 	client, member *net.TCPConn
 	closed         chan struct{}
 	once           sync.Once
-	doomed         bool // nothing arrives any longer; guarded by door.mu
+	doomed         bool // no more data is delivered; guarded by proxy.mu
 }
 
-func newDoor(address, member string) (*door, error) {
-	d := &door{address: address, member: member, changed: make(chan struct{}), links: map[*link]struct{}{}}
+func newProxy(address, member string) (*proxy, error) {
+	d := &proxy{address: address, member: member, changed: make(chan struct{}), links: map[*link]struct{}{}}
 	return d, d.open()
 }
 
-func (d *door) open() error {
+func (d *proxy) open() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.listener != nil {
@@ -79,7 +79,7 @@ func (d *door) open() error {
 }
 
 // close refuses new connections and resets the open ones.
-func (d *door) close() {
+func (d *proxy) close() {
 	d.mu.Lock()
 	if d.listener != nil {
 		d.listener.Close()
@@ -90,9 +90,9 @@ func (d *door) close() {
 }
 
 // set changes the network. A phrase is `well`, `cut` (connections break, new ones work), `down`
-// (connections are refused), or one or two of `requests` and `answers` with `held`, `lost` or
-// `late N` (milliseconds), such as `requests held, answers late 800`.
-func (d *door) set(phrase string) error {
+// (connections are refused), or one or two of `requests` and `responses` with `held`, `lost` or
+// `late N` (milliseconds), such as `requests held, responses late 800`.
+func (d *proxy) set(phrase string) error {
 	switch phrase {
 	case "cut":
 		d.cut()
@@ -101,16 +101,16 @@ func (d *door) set(phrase string) error {
 		d.close()
 		return nil
 	}
-	both, err := parseWeather(phrase)
+	both, err := parseConditions(phrase)
 	if err != nil {
 		return err
 	}
 	d.mu.Lock()
-	broken := d.weather[requests].lost || d.weather[answers].lost
+	broken := d.condition[requests].lost || d.condition[responses].lost
 	for l := range d.links {
 		l.doomed = l.doomed || broken
 	}
-	d.weather = both
+	d.condition = both
 	close(d.changed)
 	d.changed = make(chan struct{})
 	d.mu.Unlock()
@@ -120,18 +120,18 @@ func (d *door) set(phrase string) error {
 	return d.open()
 }
 
-func parseWeather(phrase string) (both [2]weather, err error) {
+func parseConditions(phrase string) (both [2]condition, err error) {
 	if phrase == "well" {
 		return both, nil
 	}
 	for part := range strings.SplitSeq(phrase, ", ") {
 		words := strings.Fields(part)
-		if len(words) < 2 || (words[0] != "requests" && words[0] != "answers") {
-			return both, fmt.Errorf("the network cannot be %q: say `well`, `cut`, `down`, or `requests` or `answers` with `held`, `lost` or `late N`", phrase)
+		if len(words) < 2 || (words[0] != "requests" && words[0] != "responses") {
+			return both, fmt.Errorf("the network cannot be %q: use `well`, `cut`, `down`, or `requests` or `responses` with `held`, `lost` or `late N`", phrase)
 		}
 		here := &both[requests]
-		if words[0] == "answers" {
-			here = &both[answers]
+		if words[0] == "responses" {
+			here = &both[responses]
 		}
 		switch words[1] {
 		case "held":
@@ -152,7 +152,7 @@ func parseWeather(phrase string) (both [2]weather, err error) {
 }
 
 // cut resets all connections.
-func (d *door) cut() {
+func (d *proxy) cut() {
 	d.mu.Lock()
 	links := slices.Collect(maps.Keys(d.links))
 	d.mu.Unlock()
@@ -172,7 +172,7 @@ func (l *link) reset() {
 	})
 }
 
-func (d *door) serve(client *net.TCPConn) {
+func (d *proxy) serve(client *net.TCPConn) {
 	member, err := net.DialTimeout("tcp", d.member, launch.Timeout)
 	if err != nil {
 		_ = client.SetLinger(0)
@@ -189,7 +189,7 @@ func (d *door) serve(client *net.TCPConn) {
 	}
 	var both sync.WaitGroup
 	both.Go(func() { d.carry(l, requests, l.client, l.member) })
-	both.Go(func() { d.carry(l, answers, l.member, l.client) })
+	both.Go(func() { d.carry(l, responses, l.member, l.client) })
 	both.Wait()
 	l.reset()
 	d.mu.Lock()
@@ -203,7 +203,7 @@ type chunk struct {
 	bytes []byte
 }
 
-func (d *door) carry(l *link, way direction, from, to *net.TCPConn) {
+func (d *proxy) carry(l *link, way direction, from, to *net.TCPConn) {
 	arrived := make(chan chunk, 64)
 	go func() {
 		defer close(arrived)
@@ -234,12 +234,12 @@ func (d *door) carry(l *link, way direction, from, to *net.TCPConn) {
 	}
 }
 
-// passes waits until the weather lets bytes through that arrived at this time. It returns false if
-// they are lost.
-func (d *door) passes(l *link, way direction, arrived time.Time) bool {
+// passes waits until the network condition lets through bytes that arrived at the given time. It
+// returns false if they are lost.
+func (d *proxy) passes(l *link, way direction, arrived time.Time) bool {
 	for {
 		d.mu.Lock()
-		now, changed, doomed := d.weather[way], d.changed, l.doomed
+		now, changed, doomed := d.condition[way], d.changed, l.doomed
 		d.mu.Unlock()
 		var due <-chan time.Time
 		switch left := now.late - time.Since(arrived); {

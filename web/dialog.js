@@ -1,21 +1,21 @@
-// Dialogs that confirm changes, and show the command that does the same.
+// Confirmation dialogs for changes. Each dialog also shows the equivalent command line.
 
-import { address, copied, count, h, patch, spelled } from "./dom.js";
-import { KINDS, flags, may } from "./rights.js";
-import { Refusal, batch, change, cluster, entrance, isRead, namespace } from "./server.js";
+import { address, copyButton, count, h, patch, drawName } from "./dom.js";
+import { KINDS, flags, may } from "./permissions.js";
+import { ApiError, batch, change, cluster, preferredEndpoint, isRead, namespace } from "./server.js";
 
-/** Characters that a terminal may execute when they are pasted, or does not show as they are. */
-const UNSEEN = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
+/** Characters that a terminal may execute when they are pasted, or does not display faithfully. */
+const INVISIBLE = /[\p{Cc}\p{Cf}\p{Zl}\p{Zp}]/gu;
 
 /** Quotes a word for a POSIX shell, even if it contains control characters. */
 function quoted(word) {
   word = String(word);
   // zsh reads `=word` as a command.
   if (/^[\w@%+:,./-][\w@%+=:,./-]*$/.test(word)) return word;
-  if (word.search(UNSEEN) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
+  if (word.search(INVISIBLE) < 0) return `'${word.replaceAll("'", `'\\''`)}'`;
   const octal = char =>
     Array.from(new TextEncoder().encode(char), byte => `\\${byte.toString(8).padStart(3, "0")}`).join("");
-  return `$'${word.replace(/[\\']/g, "\\$&").replace(UNSEEN, octal)}'`;
+  return `$'${word.replace(/[\\']/g, "\\$&").replace(INVISIBLE, octal)}'`;
 }
 
 /**
@@ -23,25 +23,25 @@ function quoted(word) {
  * the cluster and the namespace, because the user's environment may select others.
  */
 export function command(verb, flags = [], names = []) {
-  const endpoint = entrance().replace(/^https?:\/\//, "");
+  const endpoint = preferredEndpoint().replace(/^https?:\/\//, "");
   const dashes = names.some(name => String(name).startsWith("-")) ? ["--"] : [];
   const target = ["--endpoints", endpoint, ...(namespace ? ["--namespace", namespace] : [])];
   return ["tenure", ...verb.split(" "), ...target, ...flags, ...dashes, ...names].map(quoted).join(" ");
 }
 
 /** The command line for any call of the HTTP API. */
-export const calling = (call, message) => command("call", [], [call, JSON.stringify(message)]);
+export const callCommand = (call, message) => command("call", [], [call, JSON.stringify(message)]);
 
 /** The field for the reason of a change, which the history or the audit log shows. */
 export const REASON = { label: "Reason, for people who check later" };
 
-export const shell = text => h("div", { class: "shell" }, copied(text));
+export const shell = text => h("div", { class: "shell" }, copyButton(text));
 
 const ended = text => (/[.!?]$/.test(text) ? text : `${text}.`);
 
-/** An error with its consequence and what to do, in the same order as on the command line. */
-export function refusal(error) {
-  if (!(error instanceof Refusal)) throw error;
+/** Renders an error with its consequence and advice, in the same order as on the command line. */
+export function drawError(error) {
+  if (!(error instanceof ApiError)) throw error;
   const wait = Number(error.retry_after_ms ?? 0);
   return h(
     "div",
@@ -51,18 +51,18 @@ export function refusal(error) {
     " ",
     error.consequence,
     error.retryable && wait ? ` Try again in ${Math.ceil(wait / 1_000)} s.` : "",
-    error.facts.right ? [ASK, grant(error.facts)] : "",
+    error.facts.right ? [ASK_ADMIN, grant(error.facts)] : "",
   );
 }
 
-export const ASK = " Ask an administrator to run:";
+export const ASK_ADMIN = " Ask an administrator to run:";
 
 /** The command that grants a missing permission. */
 export const grant = missing => shell(command(`role grant ROLE ${missing.right}`, flags(missing)));
 
-/** Draws a reply, or the error in its place: see `together`. */
-export const drawReply = (reply, draw) =>
-  reply instanceof Error ? [h("p", {}, "Could not load this."), refusal(reply)] : draw(reply);
+/** Draws a response, or the error that replaced it: see `readLists`. */
+export const drawResponse = (reply, draw) =>
+  reply instanceof Error ? [h("p", {}, "Could not load this."), drawError(reply)] : draw(reply);
 
 /** The name of the cluster, or its address. */
 export const label = () => cluster.status?.label || (location.host + location.pathname).replace(/\/$/, "");
@@ -72,34 +72,35 @@ export const fullLabel = () => (namespace ? `${label()}, ${namespace}` : label()
 /**
  * Opens a dialog that makes a change when the user confirms it.
  *
- * - `filter` says how the affected rows were selected.
+ * - `filter` describes how the affected rows were selected.
  * - `fields` are inputs: `{ name: { label, value, type, hint } }`.
  * - `call` and `message` are sent. `message` depends on the fields.
  * - `shell` is the command that does the same, or a function of the fields. The default is
  *   `tenure call`.
- * - `send` replaces the single call. It can report progress, and learns if the dialog was closed.
+ * - `send` replaces the single call. It can report progress, and detects when the dialog was
+ *   closed.
  * - `refused` can replace the text of an error.
  * - `done` receives the response. If it returns a text, the dialog shows that instead of closing.
- * - `isGone`: the change deletes the open thing, so its details are closed.
- * - `still` throws if the thing has changed since the dialog was opened, in cases that the member
- *   would accept.
+ * - `closesDetails`: the change deletes the open object, so its details are closed.
+ * - `precondition` throws if the object has changed since the dialog was opened, in cases that the
+ *   member would accept.
  */
-export function ask({
+export function openDialog({
   title,
   filter,
-  says,
+  description,
   fields = {},
-  go,
+  confirmLabel,
   harmful,
   wide,
   call,
   message,
-  shell: line = values => calling(call, message(values)),
+  shell: line = values => callCommand(call, message(values)),
   send = values => change(call, message(values)),
   refused,
   done,
-  isGone,
-  still,
+  closesDetails,
+  precondition,
 }) {
   const inputs = Object.fromEntries(Object.entries(fields).map(([name, field]) => [name, input(name, field)]));
   const values = () =>
@@ -109,21 +110,22 @@ export function ask({
         control.type === "checkbox" ? control.checked : control.value,
       ]),
     );
-  const answer = h("div", {});
-  const shown = h("div", {});
-  const button = h("button", { type: "submit", class: harmful ? "harmful" : "main" }, go);
-  const redraw = () => line && patch(shown, h("div", {}, shell(typeof line === "function" ? line(values()) : line)));
+  const output = h("div", {});
+  const preview = h("div", {});
+  const button = h("button", { type: "submit", class: harmful ? "harmful" : "main" }, confirmLabel);
+  const redraw = () => line && patch(preview, h("div", {}, shell(typeof line === "function" ? line(values()) : line)));
   const report = progress => {
-    answer.replaceChildren(progress);
+    output.replaceChildren(progress);
     return dialog.open;
   };
   const from = location.hash;
-  // After an unknown outcome `still` could see our own change.
+  // After an unknown outcome, skip the precondition: it could mistake our own change for a
+  // conflict.
   let isUnknown = false;
 
   /** Shows the response, even if the user has closed the dialog before it arrived. */
-  const showAnswer = (...parts) => {
-    answer.replaceChildren(...parts);
+  const showOutput = (...parts) => {
+    output.replaceChildren(...parts);
     if (dialog.open) return;
     document.body.append(dialog);
     dialog.showModal();
@@ -132,20 +134,20 @@ export function ask({
   const submit = async event => {
     event.preventDefault();
     button.disabled = true;
-    answer.replaceChildren(h("p", { class: "quiet" }, "Sending…"));
+    output.replaceChildren(h("p", { class: "quiet" }, "Sending…"));
     try {
-      if (!isUnknown) await still?.();
+      if (!isUnknown) await precondition?.();
       const reply = await send(values(), report);
       const more = done?.(reply);
       if (!more) dialog.close();
       // The user may have opened something else meanwhile.
-      if (isGone && location.hash === from) location.hash = address();
+      if (closesDetails && location.hash === from) location.hash = address();
       dispatchEvent(new Event("changed"));
       if (!more) return;
       button.hidden = true;
-      showAnswer(h("p", { role: "status" }, more));
+      showOutput(h("p", { role: "status" }, more));
     } catch (error) {
-      showAnswer(refused?.(error, values()) ?? refusal(error));
+      showOutput(refused?.(error, values()) ?? drawError(error));
       redraw();
       // While the outcome is unknown, only the same change can be sent again.
       isUnknown = error.outcome === "unknown";
@@ -159,11 +161,11 @@ export function ask({
   const isWritten = () =>
     Object.values(inputs).some(({ control }) => control.matches("textarea") && control.value !== control.defaultValue);
 
-  /** Pressing Escape by mistake must not discard a text. */
+  /** Pressing Escape by mistake must not discard typed text. */
   const confirmClose = event => {
-    if (!isWritten() || answer.querySelector(".kept")) return;
+    if (!isWritten() || output.querySelector(".kept")) return;
     event.preventDefault();
-    answer.replaceChildren(
+    output.replaceChildren(
       h("p", { class: "kept", role: "alert" }, "Your text is not saved. Press Escape again to discard it."),
     );
   };
@@ -185,14 +187,14 @@ export function ask({
       "form",
       { onsubmit: submit, oninput: redraw },
       h("p", { class: "quiet" }, fullLabel()),
-      h("h2", { id: "question" }, spelled(title)),
-      filter ? h("p", {}, h("strong", {}, spelled(filter))) : null,
-      says ? h("p", {}, says) : null,
+      h("h2", { id: "question" }, drawName(title)),
+      filter ? h("p", {}, h("strong", {}, drawName(filter))) : null,
+      description ? h("p", {}, description) : null,
       Object.values(inputs).map(({ row }) => row),
-      answer,
+      output,
       h("div", { class: "buttons" }, button, h("button", { type: "button", onclick: () => dialog.close() }, "Close")),
       line && h("p", { class: "quiet" }, "The same in a terminal:"),
-      shown,
+      preview,
     ),
   );
   redraw();
@@ -231,12 +233,12 @@ function input(
       { class: type === "checkbox" ? "check" : "field", for: id },
       label,
       control,
-      hint ? h("small", {}, spelled(hint)) : null,
+      hint ? h("small", {}, drawName(hint)) : null,
     ),
   };
 }
 
-/** The kind of permission for each call, by the first word of its path. */
+/** The kind of permission that each call needs, by the first word of its path. */
 const CHANGED = {
   ...Object.fromEntries(Object.keys(KINDS).map(kind => [kind, kind])),
   kv: "keys",
@@ -254,49 +256,51 @@ const MANAGED = [
   "members:move-leader",
 ];
 
-/** The permission for a call, such as `manage locks`, if the user does not have it for any name. */
-function lacking(call) {
+/**
+ * The permission that a call needs, such as `manage locks`, if the user lacks it for every name.
+ */
+function missingPermission(call) {
   const kind = CHANGED[call.split(":")[0]];
   const verb = MANAGED.includes(call) ? "manage" : "write";
   return kind && !isRead(call) && !may(verb, kind) ? `${verb} ${kind}` : null;
 }
 
 /**
- * A button that opens a dialog. Its key depends on the action, so a redraw cannot put another
- * action under a click that has begun. Without the permission, it explains which one is missing.
- * If `isReady` returns false for the button, the click is ignored.
+ * A button that opens a dialog. Its key depends on the action, so a redraw cannot swap the action
+ * in the middle of a click. If the user lacks the permission, the button explains which one is
+ * missing. If `isReady` returns false for the button, the click is ignored.
  */
-export function button(text, { isReady = () => true, ...question }) {
-  const right = lacking(question.call);
+export function button(text, { isReady = () => true, ...options }) {
+  const right = missingPermission(options.call);
   return h(
     "button",
     {
-      key: `${question.call} ${question.go}`,
+      key: `${options.call} ${options.confirmLabel}`,
       type: "button",
-      class: question.harmful ? "harmful" : null,
+      class: options.harmful ? "harmful" : null,
       "aria-disabled": right ? "true" : null,
       title: right ? `Your roles do not let you ${right}` : null,
-      onclick: ({ currentTarget }) => (right ? explain(text, right) : isReady(currentTarget) && ask(question)),
+      onclick: ({ currentTarget }) => (right ? explain(text, right) : isReady(currentTarget) && openDialog(options)),
     },
     text,
   );
 }
 
-/** Rows in one request: the ids of one call, or the calls of a batch. */
+/** The maximum number of rows per request: ids in one call, and calls in one batch. */
 const IDS_MAX = 1_000;
 const CALLS_MAX = 100;
 
 /**
- * A button that acts on exactly these rows, a part at a time. It stops at a failure that may pass,
+ * A button that acts on exactly these rows, in batches. It stops at a transient failure,
  * or when the dialog is closed. The next submit continues with the rest.
  *
  * - `message` receives the fields and one row. With `byIds` it receives a part of the rows, and
  *   the reply has a `count`.
- * - `past` is the word for a row that is done, and `skipped` says why the member left rows alone.
+ * - `past` is the verb for a finished row, and `skipped` explains why the member skipped rows.
  * - `done` receives all replies.
- * - `filter` and `isReady` come from the list: see `sorted`.
+ * - `filter` and `isReady` come from the list: see `sortableTable`.
  */
-export function bulk(text, rows, { call, message, byIds, past, skipped, still, done, ...question }) {
+export function bulkButton(text, rows, { call, message, byIds, past, skipped, precondition, done, ...options }) {
   const size = byIds ? IDS_MAX : CALLS_MAX;
   const messages = (values, part) => (byIds ? [message(values, part)] : part.map(row => message(values, row)));
   const [replies, failed, unknown] = [[], [], new Set()];
@@ -317,37 +321,37 @@ export function bulk(text, rows, { call, message, byIds, past, skipped, still, d
       h("progress", { "aria-label": "Progress", max: rows.length, value: rows.length - left.length });
     while (left.length && report(h("p", {}, progress(), summary(), " Close this to stop."))) {
       const part = left.slice(0, size);
-      // Some of the rows may show our own change.
-      const stale = (await still?.(part.filter(row => !unknown.has(row)))) ?? [];
+      // Do not check rows with an unknown outcome: they may reflect our own change.
+      const stale = (await precondition?.(part.filter(row => !unknown.has(row)))) ?? [];
       left = left.filter(row => !stale.includes(row));
       if (stale.length) continue;
       const sent = messages(values, part);
-      const answers = await (byIds ? change(call, sent[0]) : batch(call, sent)).catch(error => error);
-      const isRefused = answers instanceof Error;
+      const responses = await (byIds ? change(call, sent[0]) : batch(call, sent)).catch(error => error);
+      const isRefused = responses instanceof Error;
       const open = part.filter((row, at) => {
-        const answer = answers[at] ?? answers;
-        if (answer.outcome === "unknown" && !isRead(call)) unknown.add(row);
-        if (isRefused || answer.retryable || answer.outcome === "unknown") return true;
+        const response = responses[at] ?? responses;
+        if (response.outcome === "unknown" && !isRead(call)) unknown.add(row);
+        if (isRefused || response.retryable || response.outcome === "unknown") return true;
         unknown.delete(row);
-        if (answer instanceof Error) failed.push(answer);
+        if (response instanceof Error) failed.push(response);
         else if (!byIds || !at) {
-          replies.push(answer);
+          replies.push(response);
           // A delete also succeeds if nothing was there.
-          changed += Number(answer.count ?? answer.deleted ?? 1);
+          changed += Number(response.count ?? response.deleted ?? 1);
         }
       });
       left = [...open, ...left.slice(size)];
-      if (open.length === part.length) throw isRefused ? answers : answers[0];
+      if (open.length === part.length) throw isRefused ? responses : responses[0];
     }
   };
   return button(text, {
     call,
     shell: values =>
       messages(values, rows)
-        .map(one => calling(call, one))
+        .map(one => callCommand(call, one))
         .join("\n"),
-    ...question,
-    // A longer command would be of no use.
+    ...options,
+    // Omit the command line if the rows need several requests: it would be too long to be useful.
     ...(rows.length > size && { shell: null }),
     send,
     refused: error =>
@@ -362,12 +366,12 @@ export function bulk(text, rows, { call, message, byIds, past, skipped, still, d
 }
 
 /** A button that reads these rows in full, and saves them as a file with one line of JSON each. */
-export const exporter = (these, rows, call, message, says, selection) =>
-  bulk(`Export ${these}`, rows, {
+export const exportButton = (countLabel, rows, call, message, description, selection) =>
+  bulkButton(`Export ${countLabel}`, rows, {
     ...selection,
-    title: `Export ${these}?`,
-    go: "Export",
-    says: `The file has one line of JSON for each, including ${says}.`,
+    title: `Export ${countLabel}?`,
+    confirmLabel: "Export",
+    description: `The file has one line of JSON for each, including ${description}.`,
     call,
     message: (_, row) => message(row),
     past: "exported",
@@ -386,7 +390,7 @@ function explain(text, right) {
     { "aria-labelledby": "question", onclose: () => dialog.remove() },
     h("p", { class: "quiet" }, fullLabel()),
     h("h2", { id: "question" }, `Not allowed: ${text}`),
-    h("p", {}, `Your roles do not let you ${right}.${ASK}`),
+    h("p", {}, `Your roles do not let you ${right}.${ASK_ADMIN}`),
     grant({ right }),
     h("div", { class: "buttons" }, h("button", { type: "button", onclick: () => dialog.close() }, "Close")),
   );
