@@ -17,7 +17,8 @@ import (
 	"tenure/internal/member"
 )
 
-// certificates writes those of an authority, a server and a client, each with its key in one file.
+// certificates writes the certificates of a CA, a server and a client, each in one file with its
+// key.
 func certificates(t *testing.T) (authority, server, client string) {
 	t.Helper()
 	directory := t.TempDir()
@@ -67,9 +68,9 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	}
 
 	t.Setenv("TENURE_CACERT", authority)
-	wants(t, put(Options{}), ErrUnauthenticated) // the server asks for a certificate
+	wants(t, put(Options{}), ErrUnauthenticated) // the server requires a client certificate
 	t.Setenv("TENURE_CERT", own)
-	t.Setenv("TENURE_TOKEN", "812") // of a lock, and no login
+	t.Setenv("TENURE_TOKEN", "812") // a fencing token, not a login token
 	check(t, put(Options{}))
 
 	client, err := New(Options{User: "root", Password: "a secret", Timeout: member.Timeout})
@@ -94,6 +95,6 @@ func TestCertificatesPasswordsAndTokens(t *testing.T) {
 	wants(t, put(Options{}), ErrUnauthenticated)
 	lock, err := client.Lock(t.Context(), "access", TTL(renewedTTL))
 	check(t, err)
-	awaitRenewal(t, lock) // renewals log in, too
+	awaitRenewal(t, lock) // renewals are authenticated too
 	check(t, lock.Release(t.Context()))
 }

@@ -7,27 +7,27 @@ import (
 	"time"
 )
 
-// resultMax is how many bytes of a result the server stores.
+// resultMax is the size in bytes of the largest result that the server stores.
 const resultMax = 256 << 10
 
-// Attempt is one attempt at work that happens once.
+// Attempt is one execution of work that must happen only once.
 type Attempt struct {
 	// Key is the same for every attempt at this work, and no other work has it. If you send it to a
 	// provider that supports idempotency keys, the effect happens once even if the work is repeated.
 	Key    string
-	Token  uint64 // larger than that of every earlier attempt
-	Number int    // 1 for the first
+	Token  uint64 // fencing token, larger than that of every earlier attempt
+	Number int    // 1 for the first attempt
 }
 
-// attempt is an attempt of this process. Its lease must be extended by beat, until end or complete
-// is called.
+// attempt is an attempt that this process runs. heartbeat must extend its lease until end or
+// complete is called.
 type attempt struct {
 	Attempt
 	client  *Client
-	ref     Fields        // names the attempt in calls
+	ref     Fields        // identifies the attempt in API calls
 	retries bool          // when the lease has expired, another attempt may begin
-	ttl     time.Duration // of the lease
-	began   time.Duration // by bootTime
+	ttl     time.Duration // TTL of the attempt's lease
+	began   time.Duration // start of the lease, as a bootTime value
 }
 
 // replay is the result of work that was done before.
@@ -46,12 +46,12 @@ type replay struct {
 
 func (r *replay) body() string { return either(r.Result.Body, r.Result.BodyBytes) }
 
-// begin starts an attempt, or returns the result if the work is done. If another process is doing
-// it, begin waits as the options say, but not after waiting has ended.
+// begin starts an attempt, or returns the stored result if the work is done. If another process is
+// doing the work, begin waits for up to the Wait option, or until the waiting context ends.
 func (c *Client) begin(
 	ctx, waiting context.Context, key, details Fields, o options,
 ) (*attempt, *replay, error) {
-	type answer struct {
+	type beginResponse struct {
 		Granted *struct {
 			Attempt uint64 `json:"attempt,string"`
 			Number  int    `json:"attempt_no"`
@@ -64,10 +64,10 @@ func (c *Client) begin(
 		} `json:"in_flight"`
 		Replay *replay
 	}
-	// An attempt whose grant was never received has not begun. Without this call it would look as
-	// if its process had died.
-	takeBack := func(ctx context.Context, r request) error {
-		var lost answer
+	// If the response that granted an attempt was lost, the work never started. Report that, or the
+	// server would assume that this process died during the work.
+	undo := func(ctx context.Context, r request) error {
+		var lost beginResponse
 		if err := c.do(ctx, r, &lost); err != nil || lost.Granted == nil {
 			return err
 		}
@@ -79,9 +79,9 @@ func (c *Client) begin(
 		body["retention_ms"] = o.retention.Milliseconds()
 	}
 	for end := time.Now().Add(o.wait); ; {
-		var reply answer
+		var reply beginResponse
 		began := bootTime()
-		err := c.grant(ctx, context.WithoutCancel(ctx), "idempotency:begin", body, options{}, &reply, takeBack)
+		err := c.grant(ctx, context.WithoutCancel(ctx), "idempotency:begin", body, options{}, &reply, undo)
 		if err != nil {
 			return nil, nil, err
 		}
@@ -95,7 +95,7 @@ func (c *Client) begin(
 		if reply.Replay != nil {
 			return nil, reply.Replay, nil
 		}
-		inFlight := &Refused{Code: ErrInFlight, Retryable: true, RetryAfter: millis(reply.InFlight.RetryAfter),
+		inFlight := &RefusedError{Code: ErrInFlight, Retryable: true, RetryAfter: millis(reply.InFlight.RetryAfter),
 			Detail: fmt.Sprintf("another process began this %v ago", millis(reply.InFlight.Running))}
 		pause := min(max(inFlight.RetryAfter, pauseMin), pauseMax)
 		if !time.Now().Add(pause).Before(end) {
@@ -109,8 +109,9 @@ func (c *Client) begin(
 	}
 }
 
-// beat extends the lease until stop is called. If another attempt may have begun, it calls lose.
-func (a *attempt) beat(lose context.CancelCauseFunc) (stop func()) {
+// heartbeat extends the attempt's lease until stop is called. If another attempt may have started,
+// it calls lose.
+func (a *attempt) heartbeat(lose context.CancelCauseFunc) (stop func()) {
 	ctx, cancel := context.WithCancel(context.Background())
 	third, extended := a.ttl/3, a.began
 	// Most work ends before the first heartbeat, and needs no goroutine.
@@ -139,18 +140,18 @@ func (a *attempt) beat(lose context.CancelCauseFunc) (stop func()) {
 	}
 }
 
-// end completes or fails the attempt. It retries until a server answers, in the background if ctx
+// end completes or fails the attempt. It retries until a server responds, in the background if ctx
 // has ended.
 func (a *attempt) end(ctx context.Context, call string, outcome Fields) error {
-	return a.client.insist(ctx, "idempotency:"+call, a.ref.with(outcome))
+	return a.client.deliver(ctx, "idempotency:"+call, a.ref.with(outcome))
 }
 
-// complete stores the result of the work. If the server does not store its content, later callers
-// get ErrResultNotRetained. They also do if content is nil.
+// complete stores the result of the work. If content is nil, or the server does not store it, later
+// callers get ErrResultNotRetained.
 func (a *attempt) complete(ctx context.Context, result, content Fields, size int, digest []byte) error {
 	if content != nil && size <= resultMax {
 		err := a.end(ctx, "complete", Fields{"result": result.with(content)})
-		if err == nil || errors.Is(err, ErrFenced) || mayPass(err) {
+		if err == nil || errors.Is(err, ErrFenced) || isRetryable(err) {
 			return err
 		}
 		a.client.log.Warn("tenure: the result of finished work could not be stored", "key", a.ref["key"], "error", err)

@@ -3,11 +3,11 @@ package tenure
 // Batches: quick calls that are made at the same time share one request.
 //
 // A call is sent at once while few requests are in flight. Otherwise it waits for the next
-// response, at most for holdMax, and is then sent with all other waiting calls. The server answers
-// each call for itself. A caller that gives up does not affect the others, and its call is not sent
-// later.
+// response, at most for holdMax, and is then sent with all other waiting calls. The server responds
+// to each call separately. A caller that gives up does not affect the others, and its call is not
+// sent later.
 //
-// The connections are not those of an http.Transport, which passes each request through three
+// The batcher manages its own connections, because http.Transport passes each request through three
 // goroutines and so doubles the cost of a call.
 
 import (
@@ -28,15 +28,16 @@ import (
 )
 
 const (
-	// With this number of requests in flight, further calls are collected.
+	// Once this many requests are in flight, further calls are queued for the next batch.
 	flightsMax = 2
 	holdMax    = 2 * time.Millisecond
 	// The limits of the server are 128 calls and 1 MiB.
 	batchCallsMax = 128
-	batchBodyMax  = 4 << 10 // of one call
+	batchBodyMax  = 4 << 10 // largest body of one call in a batch
 )
 
-// errNoBatches: the server is older, or a proxy does not know the path. No call was carried out.
+// errNoBatches means that the server is too old for batches, or that a proxy does not forward their
+// path. None of the calls was executed.
 var errNoBatches = errors.New("it does not accept batches")
 
 // isQuick reports whether a call may be part of a batch, which is as slow as its slowest call.
@@ -54,15 +55,15 @@ func isQuick(call string, body Fields, size int) bool {
 
 // batcher sends the quick calls to one endpoint.
 type batcher struct {
-	address string
-	tls     *tls.Config // nil: plain text
-	headers string      // from the end of the path to the value of Content-Length
-	hold    time.Duration
-	isOff   atomic.Bool // after errNoBatches
+	address    string
+	tls        *tls.Config // nil without TLS
+	headers    string      // the request head, from the end of the path to the value of Content-Length
+	hold       time.Duration
+	isDisabled atomic.Bool // set after errNoBatches
 
 	mu      sync.Mutex
 	queue   []*queuedCall
-	timer   *time.Timer // ends the wait of the queue; nil if it is empty or overdue
+	timer   *time.Timer // flushes the queue; nil if the queue is empty or already overdue
 	flights int
 	idle    []*connection
 }
@@ -71,29 +72,29 @@ type batcher struct {
 type queuedCall struct {
 	call    string
 	body    []byte
-	flight  *flight // nil while it is in the queue
+	flight  *flight // nil while the call is queued
 	wasSent bool
 
-	done   chan struct{} // closed when answer and err are set
-	answer answer
-	err    error
+	done     chan struct{} // closed when response and err are set
+	response rawResponse
+	err      error
 }
 
-// flight is one request.
+// flight is one HTTP request in flight, with the calls that it carries.
 type flight struct {
 	calls   []*queuedCall
-	callers int         // that still wait for the response
-	over    *connection // from the sending to the response
+	callers int         // number of callers that still wait for the response
+	conn    *connection // set from sending the request until the response arrives
 }
 
 type connection struct {
 	net.Conn
-	tcp    net.Conn // closing it never blocks, unlike closing TLS
-	flight *flight  // nil: idle
+	tcp    net.Conn // the raw socket: closing it never blocks, unlike closing TLS
+	flight *flight  // nil while the connection is idle
 }
 
 func newBatcher(endpoint, login string, config *tls.Config) *batcher {
-	at, _ := url.Parse(endpoint) // parseEndpoint has checked it
+	at, _ := url.Parse(endpoint) // parseEndpoint has validated the endpoint
 	b := &batcher{address: at.Host, hold: holdMax}
 	if at.Scheme == "https" {
 		if b.tls = config.Clone(); config == nil {
@@ -110,9 +111,9 @@ func newBatcher(endpoint, login string, config *tls.Config) *batcher {
 }
 
 // exchange sends a call once, and waits for its response.
-func (b *batcher) exchange(ctx context.Context, call string, body []byte) (_ answer, sent bool, _ error) {
+func (b *batcher) exchange(ctx context.Context, call string, body []byte) (_ rawResponse, sent bool, _ error) {
 	if ctx.Err() != nil {
-		return answer{}, false, ctx.Err()
+		return rawResponse{}, false, ctx.Err()
 	}
 	q := &queuedCall{call: call, body: body, done: make(chan struct{})}
 	b.mu.Lock()
@@ -120,7 +121,7 @@ func (b *batcher) exchange(ctx context.Context, call string, body []byte) (_ ans
 	b.dispatch(b.flights < flightsMax || len(b.queue) >= batchCallsMax)
 	select {
 	case <-q.done:
-		return q.answer, q.wasSent, q.err
+		return q.response, q.wasSent, q.err
 	case <-ctx.Done():
 	}
 
@@ -130,15 +131,15 @@ func (b *batcher) exchange(ctx context.Context, call string, body []byte) (_ ans
 	f := q.flight
 	if f == nil {
 		b.queue = slices.DeleteFunc(b.queue, isThis)
-		return answer{}, false, ctx.Err()
+		return rawResponse{}, false, ctx.Err()
 	}
 	if !q.wasSent {
 		f.calls = slices.DeleteFunc(slices.Clone(f.calls), isThis)
 	}
-	if f.callers--; f.callers == 0 && f.over != nil {
-		f.over.tcp.Close()
+	if f.callers--; f.callers == 0 && f.conn != nil {
+		f.conn.tcp.Close()
 	}
-	return answer{}, q.wasSent, ctx.Err()
+	return rawResponse{}, q.wasSent, ctx.Err()
 }
 
 // dispatch sends the next request if it is due, and sets the timer for the calls that remain. It
@@ -170,50 +171,50 @@ func (b *batcher) dispatch(isDue bool) {
 		b.mu.Unlock()
 		go b.connect(f)
 	default:
-		over := b.idle[last]
+		conn := b.idle[last]
 		b.idle = b.idle[:last]
-		b.send(f, over)
+		b.send(f, conn)
 	}
 }
 
-// connect opens a connection for a flight, and then reads all answers that arrive on it.
+// connect opens a connection for a flight, and then reads all responses that arrive on it.
 func (b *batcher) connect(f *flight) {
 	tcp, err := dialer.Dial("tcp", b.address)
-	over := &connection{Conn: tcp, tcp: tcp}
+	conn := &connection{Conn: tcp, tcp: tcp}
 	if err == nil {
 		defer tcp.Close()
 	}
 	if err == nil && b.tls != nil {
 		secure := tls.Client(tcp, b.tls)
 		tcp.SetDeadline(time.Now().Add(handshakeMax))
-		over.Conn, err = secure, secure.Handshake()
+		conn.Conn, err = secure, secure.Handshake()
 	}
 	b.mu.Lock()
 	if err != nil || len(f.calls) == 0 {
-		b.finish(f, answer{}, err)
+		b.finish(f, rawResponse{}, err)
 		return
 	}
-	b.send(f, over)
+	b.send(f, conn)
 
-	for reader := bufio.NewReaderSize(over, 16<<10); ; {
+	for reader := bufio.NewReaderSize(conn, 16<<10); ; {
 		// This also notices when the server closes an idle connection.
 		response, err := http.ReadResponse(reader, nil)
-		var whole answer
+		var whole rawResponse
 		if err == nil {
-			whole, err = readAnswer(response)
+			whole, err = readResponse(response)
 		}
 		b.mu.Lock()
-		f := over.flight
+		f := conn.flight
 		if f == nil {
-			b.idle = slices.DeleteFunc(b.idle, func(c *connection) bool { return c == over })
+			b.idle = slices.DeleteFunc(b.idle, func(c *connection) bool { return c == conn })
 			b.mu.Unlock()
 			return
 		}
-		over.flight, f.over = nil, nil
+		conn.flight, f.conn = nil, nil
 		isUsable := err == nil && f.callers > 0 && !response.Close && response.StatusCode >= 200 &&
 			reader.Buffered() == 0
 		if isUsable {
-			b.idle = append(b.idle, over)
+			b.idle = append(b.idle, conn)
 		}
 		b.finish(f, whole, err)
 		if !isUsable {
@@ -222,9 +223,10 @@ func (b *batcher) connect(f *flight) {
 	}
 }
 
-// send unlocks the mutex, and writes the request of a flight. If that fails, so does the reader.
-func (b *batcher) send(f *flight, over *connection) {
-	f.over, over.flight = over, f
+// send unlocks the mutex, and writes the request of a flight. If the write fails, it closes the
+// connection, so the reading goroutine reports the error.
+func (b *batcher) send(f *flight, conn *connection) {
+	f.conn, conn.flight = conn, f
 	size := 0
 	for _, q := range f.calls {
 		q.wasSent = true
@@ -243,13 +245,13 @@ func (b *batcher) send(f *flight, over *connection) {
 	}
 	head := "POST /v1/" + call + b.headers + strconv.Itoa(len(body)) + "\r\n\r\n"
 	write := func() {
-		over.SetDeadline(time.Now().Add(idleMax))
-		if _, err := over.Write(slices.Concat([]byte(head), body)); err != nil {
-			over.tcp.Close()
+		conn.SetDeadline(time.Now().Add(idleMax))
+		if _, err := conn.Write(slices.Concat([]byte(head), body)); err != nil {
+			conn.tcp.Close()
 		}
 	}
 	if len(body) <= batchBodyMax {
-		write() // it fits into the buffer of an idle connection
+		write() // does not block: the request fits into an idle socket's buffer
 	} else {
 		go write()
 	}
@@ -257,32 +259,32 @@ func (b *batcher) send(f *flight, over *connection) {
 
 // finish unlocks the mutex, sends the calls that have waited, and gives each call of a flight its
 // response.
-func (b *batcher) finish(f *flight, whole answer, err error) {
+func (b *batcher) finish(f *flight, whole rawResponse, err error) {
 	calls := f.calls
 	b.flights--
 	b.dispatch(true)
 
 	var batch struct {
-		Answers []struct {
+		Responses []struct {
 			Status int             `json:"status"`
 			Body   json.RawMessage `json:"body"`
 		} `json:"answers"`
 	}
 	if err == nil && len(calls) > 1 {
 		if whole.status == http.StatusNotFound {
-			b.isOff.Store(true)
+			b.isDisabled.Store(true)
 			err = errNoBatches
 		} else if whole.status == http.StatusOK &&
-			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Answers) != len(calls)) {
+			(json.Unmarshal(whole.text, &batch) != nil || len(batch.Responses) != len(calls)) {
 			err = fmt.Errorf("status %d is not a response of Tenure", whole.status)
 		}
 	}
 	for i, q := range calls {
-		q.answer, q.err = whole, err
-		if err == nil && batch.Answers != nil {
-			q.answer = answer{batch.Answers[i].Status, mediaReply, batch.Answers[i].Body}
-			if q.answer.status != http.StatusOK {
-				q.answer.media = mediaProblem
+		q.response, q.err = whole, err
+		if err == nil && batch.Responses != nil {
+			q.response = rawResponse{batch.Responses[i].Status, mediaReply, batch.Responses[i].Body}
+			if q.response.status != http.StatusOK {
+				q.response.media = mediaProblem
 			}
 		}
 		close(q.done)
@@ -292,8 +294,8 @@ func (b *batcher) finish(f *flight, whole answer, err error) {
 func (b *batcher) closeIdle() {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	for _, over := range b.idle {
-		over.tcp.Close()
+	for _, conn := range b.idle {
+		conn.tcp.Close()
 	}
 	b.idle = nil
 }

@@ -17,8 +17,8 @@ import (
 	"time"
 )
 
-// watched is a client behind a proxy that records its requests.
-type watched struct {
+// watchedClient is a client behind a proxy that records its requests.
+type watchedClient struct {
 	*Client
 	batcher *batcher
 
@@ -27,8 +27,8 @@ type watched struct {
 }
 
 // watch starts the proxy. onBatch handles batches, unless it is nil.
-func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter, r *http.Request)) *watched {
-	c := &watched{}
+func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter, r *http.Request)) *watchedClient {
+	c := &watchedClient{}
 	server := httputil.NewSingleHostReverseProxy(&url.URL{Scheme: "http", Host: address})
 	proxy := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		body, _ := io.ReadAll(r.Body)
@@ -50,14 +50,14 @@ func watch(t *testing.T, onBatch func(server http.Handler, w http.ResponseWriter
 	return c
 }
 
-func (c *watched) seen(path string) []string {
+func (c *watchedClient) seen(path string) []string {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	return slices.DeleteFunc(slices.Clone(c.requests), func(r string) bool { return !strings.HasPrefix(r, path) })
 }
 
 // pause makes calls wait in the queue, as if other requests were in flight.
-func (c *watched) pause() (resume func()) {
+func (c *watchedClient) pause() (resume func()) {
 	c.batcher.mu.Lock()
 	defer c.batcher.mu.Unlock()
 	c.batcher.flights, c.batcher.hold = c.batcher.flights+flightsMax, time.Hour
@@ -69,7 +69,7 @@ func (c *watched) pause() (resume func()) {
 }
 
 // start makes a call in the background, and returns when it is in the queue.
-func (c *watched) start(t *testing.T, call func() error) (result func() error) {
+func (c *watchedClient) start(t *testing.T, call func() error) (result func() error) {
 	t.Helper()
 	queued := func() int {
 		c.batcher.mu.Lock()
@@ -82,14 +82,14 @@ func (c *watched) start(t *testing.T, call func() error) (result func() error) {
 	return func() error { return <-done }
 }
 
-func (c *watched) startPut(ctx context.Context, t *testing.T, key string, options ...PutOption) func() error {
+func (c *watchedClient) startPut(ctx context.Context, t *testing.T, key string, options ...PutOption) func() error {
 	return c.start(t, func() error { _, err := c.Put(ctx, key, "1", options...); return err })
 }
 
 // unique returns a name that no other test, or run of this test, uses.
-func unique() string { return fmt.Sprint("batch/", draw()) }
+func unique() string { return fmt.Sprint("batch/", randomID()) }
 
-func TestCallsShareARequestAndEachGetsItsOwnAnswer(t *testing.T) {
+func TestCallsShareARequestAndEachGetsItsOwnResponse(t *testing.T) {
 	t.Parallel()
 	ctx, c, key := t.Context(), watch(t, nil), unique()
 	_, err := c.Put(ctx, key, "grün")
@@ -110,11 +110,11 @@ func TestCallsShareARequestAndEachGetsItsOwnAnswer(t *testing.T) {
 
 func TestACallerThatGivesUpDoesNotAffectTheOthers(t *testing.T) {
 	t.Parallel()
-	arrived, answer := make(chan struct{}), make(chan struct{})
+	arrived, respond := make(chan struct{}), make(chan struct{})
 	c := watch(t, func(server http.Handler, w http.ResponseWriter, r *http.Request) {
 		close(arrived)
 		select {
-		case <-answer:
+		case <-respond:
 			server.ServeHTTP(w, r)
 		case <-r.Context().Done():
 		}
@@ -130,7 +130,7 @@ func TestACallerThatGivesUpDoesNotAffectTheOthers(t *testing.T) {
 	<-arrived
 	stopLate()
 	wants(t, sent(), ErrUnknown)
-	close(answer)
+	close(respond)
 	check(t, patient())
 	if all := c.seen("/"); strings.Contains(fmt.Sprint(all), "early") {
 		t.Fatal("a call was sent after it had failed as unsent:", all)
@@ -140,7 +140,7 @@ func TestACallerThatGivesUpDoesNotAffectTheOthers(t *testing.T) {
 func TestSlowRequestsDoNotBlockLaterCalls(t *testing.T) {
 	t.Parallel()
 	c := watch(t, nil)
-	c.batcher.flights = flightsMax // they never end
+	c.batcher.flights = flightsMax // simulates requests that never finish
 	_, _, err := c.batcher.exchange(t.Context(), "kv:get", []byte(`{"key": "later"}`))
 	check(t, err)
 }
@@ -205,7 +205,7 @@ func TestALockWhoseGrantWasNotReceivedIsFreed(t *testing.T) {
 	t.Parallel()
 	way, name, other := startProxy(t), unique(), connect(t)
 	client := connect(t, way.Addr().String())
-	isHeld := func() bool { _, _, err := other.WhoLeads(t.Context(), name); return err == nil }
+	isHeld := func() bool { _, _, err := other.GetLeader(t.Context(), name); return err == nil }
 	way.set(0, true)
 	ctx, cancel := context.WithCancel(t.Context())
 	failed := make(chan error, 1)

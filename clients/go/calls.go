@@ -22,18 +22,20 @@ import (
 )
 
 const (
-	// The server remembers a request id for ten minutes. Half of that leaves room for clocks.
-	retryMax  = 5 * time.Minute
-	pauseMin  = 20 * time.Millisecond
-	pauseMax  = 500 * time.Millisecond
-	answerMax = 64 << 20
-	// How long a new client waits for the responses of all endpoints, unless most of them agree.
+	// The server remembers a request id for ten minutes. Retrying for only half of that leaves a
+	// margin for clock errors.
+	retryMax    = 5 * time.Minute
+	pauseMin    = 20 * time.Millisecond
+	pauseMax    = 500 * time.Millisecond
+	responseMax = 64 << 20
+	// How long a new client waits for every endpoint to report its cluster id, unless a majority
+	// agrees sooner.
 	chooseTime = time.Second
-	// How long a program that is stopping waits for the server when it releases something.
-	partingTime = 700 * time.Millisecond
+	// How long a program that is shutting down waits for the server when it releases a resource.
+	releaseTimeout = 700 * time.Millisecond
 )
 
-// Fields are the body of a call as docs/http.md has it.
+// Fields is the JSON body of a call, as described in docs/http.md.
 type Fields map[string]any
 
 // Change makes any call of docs/http.md that changes something, such as "locks:acquire-many". It
@@ -54,13 +56,14 @@ func (c *Client) Read(ctx context.Context, call string, body Fields, reply any) 
 type request struct {
 	call string
 	body Fields
-	id   *requestID // of a change; nil for a read
-	// For calls that wait: how long the call may take in addition, and how long one try may take.
-	patience, tryTime time.Duration
+	id   *requestID // set for a change; nil for a read
+	// For calls that wait in a queue: the time added to the call's timeout, and the timeout of one
+	// try.
+	maxWait, tryTime time.Duration
 }
 
-// do retries a call until it has a response, at one endpoint after the other. A response is final,
-// unless the member has no majority: another one may have it.
+// do retries a call, round robin over the endpoints, until it gets a response. A response is final,
+// unless the member has no quorum: another member may have one.
 func (c *Client) do(ctx context.Context, r request, reply any) error {
 	c, body, err := c.redirect(r.call, r.body)
 	if err != nil {
@@ -71,10 +74,10 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 		return invalid("%s: %v", r.call, cmp.Or(errors.Unwrap(err), err))
 	}
 
-	timeout, over := c.timeout, c.calls
+	timeout, pool := c.timeout, c.calls
 	waits := r.tryTime > 0
 	if waits {
-		timeout, over = timeout+min(r.patience, 100*365*24*time.Hour), c.waits
+		timeout, pool = timeout+min(r.maxWait, 100*365*24*time.Hour), c.waits
 	} else if deadline, ok := ctx.Deadline(); ok {
 		timeout = min(time.Until(deadline), retryMax)
 	}
@@ -83,9 +86,9 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 
 	var (
 		wasSent bool
-		why     error
+		cause   error
 		pause   = pauseMin
-		at      = int(c.answered.Load())
+		at      = int(c.current.Load())
 		last    = bootTime()
 	)
 	for try := 1; ctx.Err() == nil; try++ {
@@ -100,27 +103,28 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 		}
 		// Retries are sent alone, in case it was their batch that failed.
 		mayBatch := try == 1 && isQuick(r.call, r.body, len(text))
-		sent, err := c.try(ctx, tryTime, over, mayBatch, c.endpoints[at], r.call, text, reply)
+		sent, err := c.try(ctx, tryTime, pool, mayBatch, c.endpoints[at], r.call, text, reply)
 		if err == nil {
-			c.answered.Store(int64(at))
+			c.current.Store(int64(at))
 			return nil
 		}
-		var refused *Refused
+		var refused *RefusedError
 		if errors.As(err, &refused) && refused.Code != ErrNoQuorum {
-			c.answered.Store(int64(at))
+			c.current.Store(int64(at))
 			return afterLostTries(r, wasSent, refused)
 		}
-		// Only the response of a member without a majority proves that its try has changed nothing.
+		// A try that was sent may have been applied, unless a member without a quorum reports that
+		// it was not.
 		wasSent = wasSent || sent && (refused == nil || refused.outcome == "unknown")
-		if why == nil || !errors.Is(err, context.DeadlineExceeded) && !errors.Is(why, errOtherCluster) {
-			why = err // a timeout says less than an earlier error
+		if cause == nil || !errors.Is(err, context.DeadlineExceeded) && !errors.Is(cause, errOtherCluster) {
+			cause = err // keep an earlier error, which is more useful than a timeout
 		}
 		if len(c.endpoints) == 1 && errors.Is(err, errOtherCluster) {
-			break // the only endpoint
+			break // there is no other endpoint to try
 		}
 		at = (at + 1) % len(c.endpoints)
 		if waits && sent && refused == nil && errors.Is(err, context.DeadlineExceeded) {
-			continue // the retry has the same id, and so the same place in the queue
+			continue // the retry has the same id, so it keeps its position in the queue
 		}
 		if try%len(c.endpoints) != 0 {
 			continue
@@ -131,7 +135,7 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 			pause = min(2*pause, pauseMax)
 		}
 	}
-	failed := &failure{call: r.call, kind: ErrUnavailable, why: why, ended: ctx.Err()}
+	failed := &failure{call: r.call, kind: ErrUnavailable, cause: cause, ended: ctx.Err()}
 	if wasSent && r.id != nil {
 		failed.kind = ErrUnknown
 	}
@@ -139,9 +143,9 @@ func (c *Client) do(ctx context.Context, r request, reply any) error {
 }
 
 // once makes a call with a single try, because it has no request id, or because a retry would have
-// other fields. If the endpoint does not answer, the next call begins at another one.
+// other fields. If the endpoint does not respond, the next call starts at another one.
 func (c *Client) once(
-	ctx context.Context, timeout time.Duration, over *http.Transport, call string, body Fields, reply any,
+	ctx context.Context, timeout time.Duration, pool *http.Transport, call string, body Fields, reply any,
 ) error {
 	c, body, err := c.redirect(call, body)
 	if err != nil {
@@ -151,11 +155,11 @@ func (c *Client) once(
 	if err != nil {
 		return err
 	}
-	at := c.answered.Load()
-	_, err = c.try(ctx, timeout, over, false, c.endpoints[at], call, text, reply)
-	var refused *Refused
+	at := c.current.Load()
+	_, err = c.try(ctx, timeout, pool, false, c.endpoints[at], call, text, reply)
+	var refused *RefusedError
 	if err != nil && (!errors.As(err, &refused) || refused.Code == ErrNoQuorum) {
-		c.answered.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
+		c.current.CompareAndSwap(at, (at+1)%int64(len(c.endpoints)))
 	}
 	return err
 }
@@ -169,15 +173,15 @@ func (c *Client) encode(call string, body Fields, id *requestID) ([]byte, error)
 	if id != nil {
 		whole["request"] = id
 	}
-	if c.namespace != "" && !isOfAll(call) {
+	if c.namespace != "" && !isClusterWide(call) {
 		whole["namespace"] = c.namespace
 	}
 	return json.Marshal(whole)
 }
 
-// isOfAll reports whether a call is about the whole cluster. Such calls have no namespace, and some
-// of their responses no header.
-func isOfAll(call string) bool {
+// isClusterWide reports whether a call applies to the whole cluster. Such calls have no namespace,
+// and some of their responses have no header.
+func isClusterWide(call string) bool {
 	if end := strings.IndexAny(call, ":/"); end >= 0 {
 		call = call[:end]
 	}
@@ -188,20 +192,20 @@ func isOfAll(call string) bool {
 type failure struct {
 	call  string
 	kind  error // ErrUnknown or ErrUnavailable
-	why   error // of the last try; nil: there was none
-	ended error // of the context, or nil
+	cause error // error of the last try; nil if there was no try
+	ended error // error of the context, or nil
 }
 
 func (f *failure) Error() string {
-	why := f.why
-	if why == nil {
-		why = f.ended
+	cause := f.cause
+	if cause == nil {
+		cause = f.ended
 	}
-	return fmt.Sprintf("tenure: %s: %v: %v", f.call, f.kind, why)
+	return fmt.Sprintf("tenure: %s: %v: %v", f.call, f.kind, cause)
 }
 
-// named changes the call in an error to the function of this package that the user has called.
-func named(call string, err error) error {
+// withCallName makes an error name the function that the user called, instead of the API call.
+func withCallName(call string, err error) error {
 	var f *failure
 	if errors.As(err, &f) {
 		f.call = call
@@ -211,7 +215,7 @@ func named(call string, err error) error {
 
 func (f *failure) Unwrap() []error {
 	var all []error
-	for _, err := range []error{f.kind, f.why, f.ended} {
+	for _, err := range []error{f.kind, f.cause, f.ended} {
 		if err != nil {
 			all = append(all, err)
 		}
@@ -219,26 +223,26 @@ func (f *failure) Unwrap() []error {
 	return all
 }
 
-// afterLostTries returns the error of a call that was refused after other tries had no response. If
-// one of them had been carried out, the server would have repeated its response, so the refusal is
-// final. But the server may return these codes before it looks for that answer, or after it has
-// forgotten it.
-func afterLostTries(r request, wasSent bool, refused *Refused) error {
+// afterLostTries returns the error for a call that was refused after earlier tries got no response.
+// The refusal is normally final: had an earlier try been applied, the server would have replayed
+// its response. But the server may return the codes below before it looks up that response, or
+// after it has forgotten it. The outcome is then unknown.
+func afterLostTries(r request, wasSent bool, refused *RefusedError) error {
 	switch refused.Code {
 	case ErrSessionExpired, ErrRateLimited, ErrQuota:
 		if wasSent && r.id != nil {
-			return &failure{call: r.call, kind: ErrUnknown, why: refused}
+			return &failure{call: r.call, kind: ErrUnknown, cause: refused}
 		}
 	}
 	if refused.outcome == "unknown" {
-		return &failure{call: r.call, kind: ErrUnknown, why: refused}
+		return &failure{call: r.call, kind: ErrUnknown, cause: refused}
 	}
 	return refused
 }
 
 // try sends a call once. sent is false if the call certainly did not reach our cluster.
 func (c *Client) try(
-	ctx context.Context, timeout time.Duration, over *http.Transport, mayBatch bool,
+	ctx context.Context, timeout time.Duration, pool *http.Transport, mayBatch bool,
 	endpoint, call string, body []byte, reply any,
 ) (sent bool, err error) {
 	ctx, cancel := context.WithTimeout(ctx, timeout)
@@ -246,24 +250,24 @@ func (c *Client) try(
 	if err := c.choose(ctx, min(timeout/2, chooseTime)); err != nil {
 		return false, err
 	}
-	var got answer
+	var got rawResponse
 	err = errNoBatches
-	if b := c.batchers[endpoint]; mayBatch && !b.isOff.Load() {
+	if b := c.batchers[endpoint]; mayBatch && !b.isDisabled.Load() {
 		got, sent, err = b.exchange(ctx, call, body)
 	}
 	if err == errNoBatches {
-		got, sent, err = c.exchange(ctx, over, endpoint, call, body)
+		got, sent, err = c.exchange(ctx, pool, endpoint, call, body)
 	}
 	if err != nil {
 		return sent, fmt.Errorf("%s: %w", endpoint, err)
 	}
 	err = c.read(endpoint, call, got, reply)
-	// A single server that has lost its data carries the call out in its new cluster.
+	// If the only server has lost its data, it has still applied the call, in its new cluster.
 	return len(c.endpoints) == 1 || !errors.Is(err, errOtherCluster), err
 }
 
-// answer is what a server, or a proxy, has sent for one call.
-type answer struct {
+// rawResponse is the undecoded response of a server or a proxy to one call.
+type rawResponse struct {
 	status int
 	media  string
 	text   []byte
@@ -273,53 +277,53 @@ const mediaReply, mediaProblem = "application/json", "application/problem+json"
 
 // exchange sends a call in a request of its own, and waits for its response.
 func (c *Client) exchange(
-	ctx context.Context, over *http.Transport, endpoint, call string, body []byte,
-) (_ answer, sent bool, _ error) {
+	ctx context.Context, pool *http.Transport, endpoint, call string, body []byte,
+) (_ rawResponse, sent bool, _ error) {
 	var connected atomic.Bool
 	ctx = httptrace.WithClientTrace(ctx, &httptrace.ClientTrace{
 		GotConn: func(httptrace.GotConnInfo) { connected.Store(true) },
 	})
-	response, err := c.open(ctx, over, endpoint, call, body)
+	response, err := c.open(ctx, pool, endpoint, call, body)
 	if err != nil {
-		return answer{}, connected.Load(), err
+		return rawResponse{}, connected.Load(), err
 	}
 	defer response.Body.Close()
-	got, err := readAnswer(response)
+	got, err := readResponse(response)
 	return got, true, err
 }
 
-func readAnswer(response *http.Response) (answer, error) {
-	text, err := io.ReadAll(io.LimitReader(response.Body, answerMax+1))
+func readResponse(response *http.Response) (rawResponse, error) {
+	text, err := io.ReadAll(io.LimitReader(response.Body, responseMax+1))
 	if err != nil {
-		return answer{}, fmt.Errorf("the response is incomplete: %w", err)
+		return rawResponse{}, fmt.Errorf("the response is incomplete: %w", err)
 	}
-	if len(text) > answerMax {
-		return answer{}, errors.New("the response is too long")
+	if len(text) > responseMax {
+		return rawResponse{}, errors.New("the response is too long")
 	}
 	media, _, _ := strings.Cut(response.Header.Get("Content-Type"), ";")
-	return answer{response.StatusCode, media, text}, nil
+	return rawResponse{response.StatusCode, media, text}, nil
 }
 
 // open sends a call, and returns the response before its body is read.
 func (c *Client) open(
-	ctx context.Context, over *http.Transport, endpoint, call string, body []byte,
+	ctx context.Context, pool *http.Transport, endpoint, call string, body []byte,
 ) (*http.Response, error) {
 	method, address := "POST", endpoint+"/v1/"+call
-	if !strings.Contains(call, ":") { // lists and single things are read by GET, which has no body
+	if !strings.Contains(call, ":") { // list and get paths use GET, which has no body
 		method, address, body = "GET", address+"?"+query(body), nil
 	}
-	ask, err := http.NewRequestWithContext(ctx, method, address, bytes.NewReader(body))
+	req, err := http.NewRequestWithContext(ctx, method, address, bytes.NewReader(body))
 	if err != nil {
 		return nil, err
 	}
-	ask.Header.Set("Content-Type", "application/json")
-	// This is not sent. It allows net/http to retry the call if an idle connection turns out to be
-	// closed.
-	ask.Header["Idempotency-Key"] = nil
+	req.Header.Set("Content-Type", "application/json")
+	// A header with a nil value is not sent, but it allows net/http to retry the request if an idle
+	// connection was already closed.
+	req.Header["Idempotency-Key"] = nil
 	if c.login != "" {
-		ask.Header.Set("Authorization", c.login)
+		req.Header.Set("Authorization", c.login)
 	}
-	return over.RoundTrip(ask)
+	return pool.RoundTrip(req)
 }
 
 // query returns the fields of a body as parameters of a URL.
@@ -341,22 +345,23 @@ func query(body []byte) string {
 	return values.Encode()
 }
 
-// read decodes a response: a reply, a refusal, or something that no member of our cluster has sent.
-func (c *Client) read(endpoint, call string, got answer, reply any) error {
+// read decodes a response into reply. It returns an error for a refusal, or if the response is not
+// from a member of our cluster.
+func (c *Client) read(endpoint, call string, got rawResponse, reply any) error {
 	var (
-		refused *Refused
+		refused *RefusedError
 		cluster uint64
 		isReply bool
 	)
 	if got.media == mediaProblem {
-		refused = new(Refused)
-		refused.UnmarshalJSON(got.text) // after an error, it has no code
+		refused = new(RefusedError)
+		refused.UnmarshalJSON(got.text) // on a decoding error, Code stays empty
 		cluster = refused.cluster
 	} else if got.status == http.StatusOK && got.media == mediaReply {
-		// The maintenance page of a proxy may be JSON, too. Only answers about the whole cluster
-		// have no header.
+		// A proxy's maintenance page may be JSON too, so require Tenure's header. Only responses to
+		// cluster-wide calls lack it.
 		cluster, isReply = clusterOf(got.text)
-		isReply = isReply || isOfAll(call)
+		isReply = isReply || isClusterWide(call)
 	}
 	if cluster != 0 && !c.cluster.CompareAndSwap(0, cluster) && cluster != c.cluster.Load() {
 		return fmt.Errorf("%s serves another cluster (%d, and not %d): %w", endpoint, cluster, c.cluster.Load(), errOtherCluster)
@@ -387,37 +392,37 @@ func clusterOf(text []byte) (id uint64, hasHeader bool) {
 			return id, true
 		}
 	}
-	var answer struct {
+	var body struct {
 		Header *struct {
 			Cluster uint64 `json:"cluster_id,string"`
 		} `json:"header"`
 	}
-	if err := json.Unmarshal(text, &answer); err != nil || answer.Header == nil {
+	if err := json.Unmarshal(text, &body); err != nil || body.Header == nil {
 		return 0, false
 	}
-	return answer.Header.Cluster, true
+	return body.Header.Cluster, true
 }
 
 // choose selects the cluster of this client before the first call. A member that lost its data may
-// have founded a cluster of its own, so the cluster that most endpoints serve is chosen. If none of
-// them answers in time, it is the cluster of the first response.
+// have founded a cluster of its own, so the cluster that most endpoints serve is chosen. If no
+// endpoint responds in time, the first later response decides.
 func (c *Client) choose(ctx context.Context, timeout time.Duration) error {
 	if c.cluster.Load() != 0 || len(c.endpoints) == 1 {
 		return nil
 	}
 	ctx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	answers := make(chan uint64, len(c.endpoints))
+	clusterIDs := make(chan uint64, len(c.endpoints))
 	for _, endpoint := range c.endpoints {
 		go func() {
 			got, _, _ := c.exchange(ctx, c.calls, endpoint, "locks:get", []byte(`{"name": "-", "stale": true}`))
 			id, _ := clusterOf(got.text)
-			answers <- id
+			clusterIDs <- id
 		}()
 	}
 	votes := map[uint64]int{}
 	for range c.endpoints {
-		if id := <-answers; id != 0 {
+		if id := <-clusterIDs; id != 0 {
 			votes[id]++
 			if votes[id] > len(c.endpoints)/2 {
 				break
@@ -441,12 +446,12 @@ func (c *Client) choose(ctx context.Context, timeout time.Duration) error {
 	return nil
 }
 
-// untilAnswered repeats a call until a server has accepted or refused it, or until ctx ends. The
-// call must be safe to repeat.
-func untilAnswered(ctx context.Context, call func() error) error {
+// retryUntilResponse repeats a call until a server has accepted or refused it, or until ctx ends.
+// The call must be safe to repeat.
+func retryUntilResponse(ctx context.Context, call func() error) error {
 	for {
 		err := call()
-		if err == nil || !mayPass(err) {
+		if err == nil || !isRetryable(err) {
 			return err
 		}
 		select {
@@ -457,23 +462,23 @@ func untilAnswered(ctx context.Context, call func() error) error {
 	}
 }
 
-// insist repeats a call for up to an hour, until a server has accepted or refused it. If ctx ends,
+// deliver repeats a call for up to an hour, until a server has accepted or refused it. If ctx ends,
 // the retries continue in the background, because the program may be stopping. The call must be
 // safe to repeat.
-func (c *Client) insist(ctx context.Context, call string, body Fields) error {
-	first, cancel := c.parting(ctx)
+func (c *Client) deliver(ctx context.Context, call string, body Fields) error {
+	first, cancel := c.releaseContext(ctx)
 	err := c.Change(first, call, body, nil)
 	cancel()
-	if !mayPass(err) {
+	if !isRetryable(err) {
 		return err
 	}
 	hasParted := ctx.Err() != nil
-	answered := make(chan error, 1)
+	done := make(chan error, 1)
 	go func() {
 		life, cancel := context.WithTimeout(context.WithoutCancel(ctx), time.Hour)
 		defer cancel()
-		answered <- untilAnswered(life, func() error {
-			ctx, cancel := c.settling(life)
+		done <- retryUntilResponse(life, func() error {
+			ctx, cancel := c.detachedContext(life)
 			defer cancel()
 			return c.Change(ctx, call, body, nil)
 		})
@@ -482,34 +487,35 @@ func (c *Client) insist(ctx context.Context, call string, body Fields) error {
 		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
 	}
 	select {
-	case err := <-answered:
+	case err := <-done:
 		return err
 	case <-ctx.Done():
 	}
 	select {
-	case err := <-answered:
+	case err := <-done:
 		return err
-	case <-time.After(c.partingTime):
+	case <-time.After(c.releaseTimeout):
 		return &failure{call: call, kind: ErrUnknown, ended: ctx.Err()}
 	}
 }
 
-// settling returns a context for a call that must be made even if ctx has ended.
-func (c *Client) settling(ctx context.Context) (context.Context, context.CancelFunc) {
+// detachedContext returns a context for a call that must be made even if ctx has ended.
+func (c *Client) detachedContext(ctx context.Context) (context.Context, context.CancelFunc) {
 	return context.WithTimeout(context.WithoutCancel(ctx), c.timeout)
 }
 
-// parting is like settling, but soon after ctx has ended it ends, too. It is for things that also
-// end with their TTL, so a program that is stopping need not wait for a server.
-func (c *Client) parting(ctx context.Context) (context.Context, context.CancelFunc) {
-	return c.partingAfter(ctx, c.partingTime)
+// releaseContext is like detachedContext, but ends shortly after ctx ends. Use it to release
+// resources that also expire with their TTL, so that a program that is shutting down need not wait
+// for a server.
+func (c *Client) releaseContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	return c.releaseContextAfter(ctx, c.releaseTimeout)
 }
 
-// partingAfter is like parting, and ends this long after ctx.
-func (c *Client) partingAfter(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
-	parting, cancel := c.settling(ctx)
+// releaseContextAfter is like releaseContext, with limit as the time that it outlives ctx.
+func (c *Client) releaseContextAfter(ctx context.Context, limit time.Duration) (context.Context, context.CancelFunc) {
+	detached, cancel := c.detachedContext(ctx)
 	forget := context.AfterFunc(ctx, func() { time.AfterFunc(limit, cancel) })
-	return parting, func() {
+	return detached, func() {
 		forget()
 		cancel()
 	}
@@ -522,7 +528,7 @@ func (f Fields) with(more Fields) Fields {
 	return all
 }
 
-// set adds text, or bytes that are not valid UTF-8 as base64 in a separate field.
+// set adds value as a text field or, if it is not valid UTF-8, as base64 in the field name_bytes.
 func (f Fields) set(name string, value []byte) Fields {
 	if utf8.Valid(value) {
 		f[name] = string(value)
@@ -532,7 +538,7 @@ func (f Fields) set(name string, value []byte) Fields {
 	return f
 }
 
-// either returns the one of two fields that is set.
+// either returns the value of a field that the API sends as either text or bytes.
 func either(text string, bytes []byte) string {
 	if len(bytes) > 0 {
 		return string(bytes)

@@ -14,21 +14,21 @@ import (
 	"time"
 )
 
-func TestALostAnswerIsAskedForAgainUnderTheSameID(t *testing.T) {
+func TestALostResponseIsRetriedWithTheSameID(t *testing.T) {
 	t.Parallel()
 	ctx, p := t.Context(), startProxy(t)
 	client := connect(t, p.Addr().String())
 	for i := range 5 {
 		p.set(1, false)
 		var reply struct{ Counter struct{ Value string } }
-		check(t, client.Change(ctx, "counters:add", Fields{"name": "lost-answers", "delta": 1}, &reply))
+		check(t, client.Change(ctx, "counters:add", Fields{"name": "lost-responses", "delta": 1}, &reply))
 		if reply.Counter.Value != strconv.Itoa(i+1) {
 			t.Fatalf("after %d additions the counter is at %s", i+1, reply.Counter.Value)
 		}
 	}
 }
 
-func TestAnUnansweredChangeIsUnknownAndAnUnsentOneIsNot(t *testing.T) {
+func TestAChangeWithoutAResponseIsUnknownUnlessItWasNotSent(t *testing.T) {
 	t.Parallel()
 	p := startProxy(t)
 	client := connect(t, p.Addr().String())
@@ -42,7 +42,7 @@ func TestAnUnansweredChangeIsUnknownAndAnUnsentOneIsNot(t *testing.T) {
 	wants(t, err, ErrUnknown)
 	wants(t, err, context.DeadlineExceeded)
 	_, err = client.Get(ctx, "unknown")
-	wants(t, err, ErrUnavailable) // a read changes nothing
+	wants(t, err, ErrUnavailable) // a read changes nothing, so its outcome is never unknown
 
 	_, err = unreachable(t).Put(t.Context(), "unsent", "1")
 	wants(t, err, ErrUnavailable)
@@ -51,7 +51,7 @@ func TestAnUnansweredChangeIsUnknownAndAnUnsentOneIsNot(t *testing.T) {
 	}
 }
 
-func TestTheAnswerOfSomebodyElseIsNone(t *testing.T) {
+func TestAResponseFromAnotherServiceIsIgnored(t *testing.T) {
 	t.Parallel()
 	ctx, expire := expiring(t)
 	var requests atomic.Int32
@@ -81,14 +81,14 @@ func TestAnotherEndpointIsTried(t *testing.T) {
 	check(t, lock.Release(t.Context()))
 }
 
-func TestARefusalIsFinalAndHasItsFacts(t *testing.T) {
+func TestARefusalIsFinalAndHasDetails(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
 	revision, err := client.Put(ctx, "conflict", "a", IfVersion(0))
 	check(t, err)
 	_, err = client.Put(ctx, "conflict", "b", IfVersion(0))
 	wants(t, err, ErrConflict)
-	var refused *Refused
+	var refused *RefusedError
 	if !errors.As(err, &refused) || refused.Current == nil || refused.Current.Revision != revision {
 		t.Fatalf("%#v", err)
 	}
@@ -113,17 +113,17 @@ func TestKeysAndValuesMayBeBytes(t *testing.T) {
 
 func TestOpenRequestsAreNeverAcknowledged(t *testing.T) {
 	t.Parallel()
-	n := numbers{max: 3}
-	place := func(id requestID) seriesPlace { return id.Series }
+	n := idAllocator{max: 3}
+	position := func(id requestID) seriesPosition { return id.Series }
 	first, firstDone := n.begin()
 	second, secondDone := n.begin()
 	secondDone()
 	third, _ := n.begin()
-	if place(second).Seq != 2 || place(third).AckedBelow != 1 {
+	if position(second).Seq != 2 || position(third).AckedBelow != 1 {
 		t.Fatal(second, third)
 	}
-	other, _ := n.begin() // the first holds up its series, so another one begins
-	if place(other).Series == place(first).Series || place(other).Seq != 1 {
+	other, _ := n.begin() // the open first request fills its series, so a new series starts
+	if position(other).Series == position(first).Series || position(other).Seq != 1 {
 		t.Fatal(first, other)
 	}
 	firstDone()
@@ -137,17 +137,17 @@ func TestTheClockCountsSuspension(t *testing.T) {
 	}
 	uptime, err := strconv.ParseFloat(strings.Fields(string(text))[0], 64)
 	check(t, err)
-	if apart := bootTime().Seconds() - uptime; apart < -0.1 || apart > 10 {
-		t.Fatalf("%.1f s from the time since boot", apart)
+	if offset := bootTime().Seconds() - uptime; offset < -0.1 || offset > 10 {
+		t.Fatalf("%.1f s from the time since boot", offset)
 	}
 }
 
-func TestWithoutSuchAClockTheWallClockTellsOfSleep(t *testing.T) {
+func TestTheFallbackClockDetectsSleepFromTheWallClock(t *testing.T) {
 	defer asleep.Store(asleep.Load())
 	asleep.Store(0)
 	for _, step := range []struct{ monotonic, wall, want time.Duration }{
 		{10, 10, 10},
-		{11, 71, 71}, // slept for 60
+		{11, 71, 71}, // the machine slept for 60
 		{12, 12, 72}, // the wall clock was set back
 		{13, 73, 73},
 	} {
@@ -157,17 +157,17 @@ func TestWithoutSuchAClockTheWallClockTellsOfSleep(t *testing.T) {
 	}
 }
 
-func TestTheDeadlineCountsFromTheSending(t *testing.T) {
+func TestTheDeadlineStartsWhenTheRenewalIsSent(t *testing.T) {
 	t.Parallel()
 	l := lease{ttl: 15 * time.Second, sent: time.Second}
 	if left := l.left(time.Second); left != 13350*time.Millisecond {
 		t.Fatal(left)
 	}
 	l.renewed(5*time.Second, 15*time.Second, 6*time.Second)
-	l.renewed(4*time.Second, 15*time.Second, 6*time.Second) // an older one, answered late
+	l.renewed(4*time.Second, 15*time.Second, 6*time.Second) // a late response to an older renewal
 	if l.sent != 5*time.Second {
 		t.Fatal(l.sent)
 	}
-	l.renewed(18*time.Second, 15*time.Second, 19*time.Second) // answered after the deadline
+	l.renewed(18*time.Second, 15*time.Second, 19*time.Second) // the response arrives after the deadline
 	wants(t, l.check(0), ErrLost)
 }

@@ -7,12 +7,12 @@ import (
 
 var (
 	startTime = time.Now()
-	asleep    atomic.Int64 // the largest lead of the wall clock over the monotonic clock
+	asleep    atomic.Int64 // the most that the wall clock has been ahead of the monotonic clock
 )
 
-// elapsed is the time since the start of the program. It adds to the monotonic clock the largest
-// lead of the wall clock, which is how long the machine slept. It never goes back. If the wall
-// clock is set forward, leases end early, which is safe.
+// elapsed is the time since the start of the program. It includes the time that the machine slept,
+// estimated as the most that the wall clock has been ahead of the monotonic clock. It never
+// decreases. If the wall clock is set forward, leases end early, which is safe.
 func elapsed() time.Duration {
 	now := time.Now()
 	return elapsedBy(now.Sub(startTime), now.Round(0).Sub(startTime.Round(0)))

@@ -15,7 +15,7 @@ func bootTime() time.Duration {
 	var now syscall.Timespec
 	at := uintptr(unsafe.Pointer(&now))
 	if _, _, failed := syscall.RawSyscall(syscall.SYS_CLOCK_GETTIME, clockBoottime, at, 0); failed != 0 {
-		return elapsed() // a sandbox may forbid the call
+		return elapsed() // a sandbox may forbid the system call
 	}
 	return time.Duration(now.Nano())
 }

@@ -32,7 +32,7 @@ const (
 	scopeMax         = 1024
 	guestKeyMin      = 16
 	depthMax         = 100
-	exactMax         = 1 << 53 // a float cannot represent all integers above this
+	exactMax         = 1 << 53 // a float64 cannot represent all integers above 2^53
 )
 
 // Fields with CSRF tokens. They change when a page is reloaded.
@@ -42,7 +42,7 @@ var forgeryTokens = []string{"csrfmiddlewaretoken", "authenticity_token", "_toke
 // Names that services use for all callers without credentials.
 var guests = []string{"guest", "anonymous", "anonymoususer", "nobody", "visitor"}
 
-// What faulty programs send instead of a value.
+// Strings that buggy programs send when a value is missing.
 var (
 	missingValues = []string{"undefined", "null", "nan"}
 	emptyWords    = []string{"none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"}
@@ -52,8 +52,8 @@ var (
 	quoted = regexp.MustCompile(`^"((?:[^"\\]|\\["\\])*)"\s*(?:;.*)?$`)
 )
 
-// isPlaceholder reports whether a key or a caller is the trace of a missing value, such as
-// `undefined` or `$KEY`.
+// isPlaceholder reports whether a key or a caller stands for a missing value, such as `undefined`
+// or `$KEY`.
 func isPlaceholder(text string) bool {
 	words := slices.DeleteFunc(separators.Split(strings.ToLower(text), -1), func(word string) bool { return word == "" })
 	isMissing := func(word string) bool { return slices.Contains(missingValues, word) }
@@ -147,7 +147,8 @@ func scopeOf(service, caller, method, path string) string {
 	return "sha256:" + hex.EncodeToString(sum[:])
 }
 
-// word returns printable text without spaces, which is different for different bytes.
+// word percent-encodes part as printable text without spaces. Different inputs give different
+// outputs.
 func word(part string) string {
 	var text strings.Builder
 	for _, c := range []byte(part) {
@@ -169,7 +170,7 @@ func target(r *http.Request) (path, query string) {
 	return r.URL.Path, r.URL.RawQuery
 }
 
-// fingerprint is the SHA-256 of what makes a request the same.
+// fingerprint is the SHA-256 of the parts of a request that must be equal in a retry.
 func fingerprint(r *http.Request, body []byte) []byte {
 	media := r.Header.Get("Content-Type")
 	kind, _, _ := strings.Cut(media, ";")
@@ -204,7 +205,7 @@ func contentOf(kind, media string, body []byte) []byte {
 	return body
 }
 
-// joined returns the parts, each after its length.
+// joined concatenates the parts, each prefixed with its length.
 func joined(parts ...[]byte) []byte {
 	var all []byte
 	for _, part := range parts {
@@ -293,7 +294,7 @@ func parameter(head, name string) (string, bool) {
 // 2^53 or more keeps all of its digits.
 func canonical(body []byte) (string, bool) {
 	// The decoder would replace unpaired surrogates, and different documents would become the same.
-	if !utf8.Valid(body) || !json.Valid(body) || hasHalfCharacter(body) {
+	if !utf8.Valid(body) || !json.Valid(body) || hasLoneSurrogate(body) {
 		return "", false
 	}
 	decoder := json.NewDecoder(bytes.NewReader(body))
@@ -351,7 +352,7 @@ func writeObject(text *strings.Builder, decoder *json.Decoder, depth int) bool {
 		if err != nil || !writeValue(&value, decoder, depth+1) {
 			return false
 		}
-		// Services disagree about which of two equal names counts.
+		// Services disagree on which of two duplicate keys wins, so there is no canonical form.
 		if _, isThere := fields[name.(string)]; isThere {
 			return false
 		}
@@ -394,8 +395,8 @@ func writeString(text *strings.Builder, value string) {
 	text.WriteByte('"')
 }
 
-// hasHalfCharacter looks for an escaped half of a surrogate pair in valid JSON.
-func hasHalfCharacter(body []byte) bool {
+// hasLoneSurrogate reports whether valid JSON contains an escaped, unpaired UTF-16 surrogate.
+func hasLoneSurrogate(body []byte) bool {
 	unit := func(at int) rune {
 		if at+6 > len(body) || body[at] != '\\' || body[at+1] != 'u' {
 			return 0

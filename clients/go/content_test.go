@@ -22,7 +22,8 @@ func readExamples(t *testing.T, sections any) {
 func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 	var shared struct {
 		Fingerprints []struct {
-			Why, Digest string
+			Description string `json:"why"`
+			Digest      string
 			Requests    []struct{ Method, Target, Type, Body, Bytes string }
 		}
 		Keys []struct {
@@ -44,13 +45,13 @@ func TestKeysScopesAndFingerprintsAreThoseOfAllClients(t *testing.T) {
 	for _, group := range shared.Fingerprints {
 		for _, one := range group.Requests {
 			body := []byte(one.Body)
-			for _, c := range one.Bytes { // each is one byte
+			for _, c := range one.Bytes { // each character stands for one byte
 				body = append(body, byte(c))
 			}
 			r := httptest.NewRequest(or(one.Method, "POST"), or(one.Target, "/orders"), nil)
 			r.Header.Set("Content-Type", or(one.Type, "application/json"))
 			if digest := hex.EncodeToString(fingerprint(r, body)); digest != group.Digest {
-				t.Errorf("%s: %q", group.Why, body)
+				t.Errorf("%s: %q", group.Description, body)
 			}
 		}
 	}

@@ -20,7 +20,7 @@ type corsCache struct {
 	headers map[[2]string]http.Header
 }
 
-// learn notes the headers of a response that the handler has made.
+// learn caches the CORS headers of a response from the handler.
 func (c *corsCache) learn(r *http.Request, response http.Header) {
 	origin := r.Header.Get("Origin")
 	if origin == "" || len(origin)+len(r.URL.Path) > scopeMax {
@@ -41,7 +41,7 @@ func (c *corsCache) learn(r *http.Request, response http.Header) {
 }
 
 // apply sets the headers for the origin of a request, unless outer middleware has done that. The
-// headers of a stored response only count if they allow this origin.
+// headers of a stored response are used only if they allow this origin.
 func (c *corsCache) apply(r *http.Request, response, stored http.Header) {
 	if response.Get(allowOrigin) != "" {
 		return

@@ -8,21 +8,22 @@ import (
 )
 
 // A change has one of four outcomes: it was made, it was refused, it reached no server, or its
-// outcome is unknown. Test for them with errors.Is. errors.As with a *Refused returns the facts of
-// a refusal.
+// outcome is unknown. Test for them with errors.Is. errors.As with a *RefusedError returns the
+// facts of a refusal.
 var (
-	// ErrUnknown: the change was sent, but not answered. It may have happened, or may still happen.
-	// A second call would be a second change, so read first.
+	// ErrUnknown means that the change was sent, but no response arrived. It may have been applied,
+	// or may still be. A second call would be a second change, so read the state first.
 	ErrUnknown = errors.New("the outcome is unknown")
-	// ErrUnavailable: the call reached no server that could handle it. Nothing has changed.
+	// ErrUnavailable means that the call reached no server that could handle it. Nothing has
+	// changed.
 	ErrUnavailable = errors.New("no server could handle the call")
-	// ErrLost: the session has ended, or the lock was taken away, so another process may hold it.
-	// Write nothing more.
+	// ErrLost means that the session has ended or the lock was revoked, so another process may hold
+	// it. Stop writing.
 	ErrLost = errors.New("lost")
 )
 
-// errOtherCluster: a member has lost its data and founded a cluster of its own, or all members
-// have.
+// errOtherCluster means that a member has lost its data and founded a new cluster, or that all
+// members have.
 var errOtherCluster = errors.New("two clusters have two owners of one lock. Stop that member and add it with " +
 	"`tenure member replace`. If the whole cluster is new, restart this program")
 
@@ -32,8 +33,8 @@ type Code string
 // The codes of refusals. Invalid calls that are not sent also return ErrInvalid.
 const (
 	ErrConflict          Code = "CONFLICT"            // a condition does not hold
-	ErrHeld              Code = "HELD"                // another caller has it
-	ErrTimeoutWaiting    Code = "TIMEOUT_WAITING"     // the wait has ended
+	ErrHeld              Code = "HELD"                // another caller holds the resource
+	ErrTimeoutWaiting    Code = "TIMEOUT_WAITING"     // the wait timed out
 	ErrCancelled         Code = "CANCELLED"           // the wait was cancelled
 	ErrDeadlock          Code = "DEADLOCK"            // the wait would never end
 	ErrFenced            Code = "FENCED"              // the token is stale
@@ -41,9 +42,9 @@ const (
 	ErrInFlight          Code = "IN_FLIGHT"           // another caller is doing the work
 	ErrMismatch          Code = "MISMATCH"            // the key belongs to a different request
 	ErrNeedsReconcile    Code = "NEEDS_RECONCILE"     // a person must check whether the work was done
-	ErrDuplicate         Code = "DUPLICATE"           // it already exists
+	ErrDuplicate         Code = "DUPLICATE"           // the object already exists
 	ErrResultNotRetained Code = "RESULT_NOT_RETAINED" // the work was done, but its result is not stored
-	ErrCompacted         Code = "COMPACTED"           // the revision was deleted
+	ErrCompacted         Code = "COMPACTED"           // the revision was compacted
 	ErrTooLarge          Code = "TOO_LARGE"
 	ErrQuota             Code = "QUOTA"
 	ErrRateLimited       Code = "RATE_LIMITED"
@@ -56,28 +57,28 @@ const (
 
 func (c Code) Error() string { return string(c) }
 
-// Refused is the error of a call that the server has refused. Nothing has changed.
-type Refused struct {
+// RefusedError is returned when the server refuses a call. Nothing has changed.
+type RefusedError struct {
 	Code   Code
-	Detail string            // one sentence for people
-	Facts  map[string]string // the reasons in detail, such as holder and token
+	Detail string            // one human-readable sentence
+	Facts  map[string]string // machine-readable details, such as holder and token
 	// Retryable means that the same call may succeed after RetryAfter.
 	Retryable  bool
 	RetryAfter time.Duration
-	// Current is the key in its present state, after a conflict.
+	// Current is the current state of the key, after a conflict.
 	Current *Record
 
 	outcome string
 	cluster uint64
 }
 
-func (r *Refused) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }
+func (r *RefusedError) Error() string { return "tenure: " + r.Detail + " (" + string(r.Code) + ")" }
 
 // Is makes errors.Is(err, ErrHeld) true for a refusal with that code.
-func (r *Refused) Is(target error) bool { return target == r.Code }
+func (r *RefusedError) Is(target error) bool { return target == r.Code }
 
 // UnmarshalJSON decodes application/problem+json.
-func (r *Refused) UnmarshalJSON(text []byte) error {
+func (r *RefusedError) UnmarshalJSON(text []byte) error {
 	var problem struct {
 		Code         Code              `json:"code"`
 		Detail       string            `json:"detail"`
@@ -93,7 +94,7 @@ func (r *Refused) UnmarshalJSON(text []byte) error {
 	if err := json.Unmarshal(text, &problem); err != nil {
 		return err
 	}
-	*r = Refused{
+	*r = RefusedError{
 		Code: problem.Code, Detail: problem.Detail, Facts: problem.Facts,
 		Retryable: problem.Retryable, RetryAfter: millis(problem.RetryAfterMS),
 		Current: problem.Current, outcome: problem.Outcome, cluster: problem.Header.Cluster,
@@ -101,14 +102,14 @@ func (r *Refused) UnmarshalJSON(text []byte) error {
 	return nil
 }
 
-// invalid is the error of a call that is not sent.
+// invalid returns the error for a call that is rejected before it is sent.
 func invalid(format string, args ...any) error {
 	return fmt.Errorf("tenure: %s (%w)", fmt.Sprintf(format, args...), ErrInvalid)
 }
 
-// mayPass reports whether the same call may succeed later.
-func mayPass(err error) bool {
-	var refused *Refused
+// isRetryable reports whether the same call may succeed later.
+func isRetryable(err error) bool {
+	var refused *RefusedError
 	if errors.As(err, &refused) {
 		return refused.Retryable
 	}

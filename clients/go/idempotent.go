@@ -20,7 +20,7 @@ import (
 	"time"
 )
 
-// The defaults of the gate.
+// The same defaults as in the gate, Tenure's idempotency proxy.
 const (
 	defaultMaxBody      = 16 << 20
 	defaultWait         = 10 * time.Second
@@ -28,7 +28,7 @@ const (
 	defaultKeyRetention = 7 * 24 * time.Hour
 )
 
-// storeWait is how long a response waits until it is stored.
+// storeWait is the longest time that a response is delayed while it is being stored.
 const storeWait = 5 * time.Second
 
 // IdempotentOption is an option of Idempotent: Service, MaxBody, IgnoreKey, Retention,
@@ -139,8 +139,8 @@ func (c *Client) Idempotent(
 	}
 }
 
-// isUnmarkedLogin reports whether a request is a login that no router has matched to a single route
-// yet. In that case the middleware covers many routes.
+// isUnmarkedLogin reports whether a request is a login, and the middleware covers many routes
+// instead of being registered for exactly this one.
 func isUnmarkedLogin(r *http.Request) bool {
 	isSingleRoute := r.Pattern != "" && !slices.ContainsFunc([]string{"/", "...}", "*"},
 		func(rest string) bool { return strings.HasSuffix(r.Pattern, rest) })
@@ -174,7 +174,7 @@ func WrapServer(next http.Handler) http.Handler {
 		}
 		wrapped := &wrappedRequest{name: requestName(r), target: r.RequestURI, path: r.URL.Path}
 		ctx := context.WithValue(r.Context(), wrappedContextKey{}, wrapped)
-		if key, _ := keyOf(r); key == "" { // middleware may still set one, such as a webhook's id
+		if key, _ := keyOf(r); key == "" { // middleware may still set a key, such as a webhook's id
 			r = r.WithContext(ctx)
 		} else {
 			r = plainRequest(ctx, r)
@@ -210,8 +210,8 @@ type (
 	wrappedContextKey struct{}
 )
 
-// wrappedRequest is what WrapServer and Idempotent share. They may run in different goroutines, as
-// with http.TimeoutHandler.
+// wrappedRequest is the per-request state that WrapServer and Idempotent share. The two may run in
+// different goroutines, as with http.TimeoutHandler.
 type wrappedRequest struct {
 	name, target, path string
 	body               *bodyCopy   // nil if the client has sent no key
@@ -236,7 +236,8 @@ func (w *wrappedRequest) setReplay(stored *storedResponse) {
 }
 
 // restoreReplay undoes what outer middleware has done to a replay, because the stored response has
-// passed through it once already. A replay that it has turned into an error stays one.
+// passed through it once already. If that middleware has replaced the replay with an error, the
+// error is kept.
 func (w *wrappedRequest) restoreReplay(response *recorder) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -272,7 +273,8 @@ func wrappedOf(r *http.Request) *wrappedRequest {
 	return nil
 }
 
-// adopt leaves the end of a run to WrapServer. It fails if the client already has a response.
+// adopt makes WrapServer responsible for finishing run. It fails if the client already has a
+// response.
 func (w *wrappedRequest) adopt(run *keyedRun) bool {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -321,7 +323,7 @@ func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	}
 	if refusal != nil {
 		m.cors.apply(r, w.Header(), nil)
-		refusal.answer(w)
+		refusal.write(w)
 	}
 }
 
@@ -329,7 +331,7 @@ func (m *middleware) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key string) *refusal {
 	wrapped := wrappedOf(r)
 	if buffer := bufferAround(w, r); buffer != nil && wrapped == nil {
-		return m.misplaced(r, fmt.Sprintf("outer middleware holds the response back in a %T, "+
+		return m.misconfigured(r, fmt.Sprintf("outer middleware holds the response back in a %T, "+
 			"so the client may get a different one than is stored", buffer))
 	}
 	waiting := r.Context()
@@ -337,7 +339,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	ctx := context.WithoutCancel(waiting)
 	r = plainRequest(ctx, r)
 	copied := copyBody(r, m.maxBody)
-	r.Body = copied // caller may read it
+	r.Body = copied // the caller function may read the body
 	caller := m.caller(r)
 	if isPlaceholder(caller) {
 		return refuse(401, "caller-missing", "same-key", "a request with a key needs a known caller")
@@ -364,7 +366,7 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 	a, replay, err := m.client.begin(ctx, waiting, Fields{"scope": scope, "key": key}, details, m.options)
 	if err != nil {
 		refusal := refusalOf(err)
-		if refusal.status == 503 { // the client must not see the addresses of this network
+		if refusal.status == 503 { // log the details, which contain internal addresses
 			m.client.log.Warn("tenure: refused a request, because its key could not be checked", "error", err)
 		}
 		return refusal
@@ -377,14 +379,14 @@ func (m *middleware) serveOnce(w http.ResponseWriter, r *http.Request, key strin
 		return nil
 	}
 
-	if deadline, ok := waiting.Deadline(); ok { // it is the application's, not the client's
+	if deadline, ok := waiting.Deadline(); ok { // keep the deadline, which the application has set
 		var cancel context.CancelFunc
 		ctx, cancel = context.WithDeadline(ctx, deadline)
 		defer cancel()
 	}
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	run := &keyedRun{attempt: a, stopBeat: a.beat(stop), name: requestName(r), note: note(r),
+	run := &keyedRun{attempt: a, stopHeartbeat: a.heartbeat(stop), name: requestName(r), note: note(r),
 		hasForgeryToken: hasForgeryToken(r, body), before: w.Header().Clone(), response: newRecorder(w)}
 	run.response.ignoresClient = true
 	defer func() { // even if the handler panics
@@ -415,7 +417,7 @@ func (m *middleware) readBody(r *http.Request, copied *bodyCopy, wrapped *wrappe
 		return nil, refuse(413, "request-too-large", "new-key", fmt.Sprintf(
 			"a request with a key can have at most %d bytes here: tenure.MaxBody sets this limit", tooLarge.Limit))
 	case isGone:
-		return nil, m.misplaced(r, "outer middleware has read the body, for example with ParseForm, "+
+		return nil, m.misconfigured(r, "outer middleware has read the body, for example with ParseForm, "+
 			"so the request cannot be compared with its retries")
 	case err != nil:
 		return nil, refuse(400, "request-unreadable", "same-key", "the body could not be read")
@@ -432,11 +434,11 @@ func isIncomplete(r *http.Request, body []byte) bool {
 	return int64(len(body)) < r.ContentLength && (len(body) == 0 || r.Header.Get("Content-Encoding") == "")
 }
 
-// misplaced refuses a request that cannot be protected with this order of middleware.
-func (m *middleware) misplaced(r *http.Request, why string) *refusal {
-	why += ": put tenure.WrapServer around the handler of the server, or Idempotent outside of that middleware"
-	m.client.log.Error("tenure: "+why, "request", note(r))
-	return refuse(500, "misconfigured", "same-key", why)
+// misconfigured refuses a request that cannot be protected with this order of middleware.
+func (m *middleware) misconfigured(r *http.Request, detail string) *refusal {
+	detail += ": put tenure.WrapServer around the handler of the server, or Idempotent outside of that middleware"
+	m.client.log.Error("tenure: "+detail, "request", note(r))
+	return refuse(500, "misconfigured", "same-key", detail)
 }
 
 // replay sends a stored response. Its headers replace those of outer middleware, as they did the
@@ -459,7 +461,7 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 	header.Set("Idempotent-Replayed", "true")
 	header.Set("Age", strconv.FormatInt(replay.Finished/1000, 10))
 	header.Set("Idempotency-First-Seen", strconv.FormatInt(replay.FirstSeen/1000, 10))
-	status := cmp.Or(replay.Result.Status, http.StatusOK) // an operator may have given none
+	status := cmp.Or(replay.Result.Status, http.StatusOK) // a result stored by an operator may have no status
 	if wrapped := wrappedOf(r); wrapped != nil {
 		wrapped.setReplay(&storedResponse{status, stored.Clone(), replay.body()})
 	}
@@ -470,15 +472,15 @@ func (m *middleware) replay(w http.ResponseWriter, r *http.Request, replay *repl
 // keyedRun is a request whose handler runs under an attempt.
 type keyedRun struct {
 	attempt         *attempt
-	stopBeat        func()
+	stopHeartbeat   func()
 	name, note      string
 	hasForgeryToken bool
-	before          http.Header // what outer middleware had set
-	response        *recorder   // what the handler has written
+	before          http.Header // the headers that outer middleware had set
+	response        *recorder   // records what the handler writes
 	returned        bool        // the handler has not panicked
 }
 
-// handlerEnded ends the attempt, or leaves that to WrapServer.
+// handlerEnded ends the attempt when the handler exits, unless WrapServer will end it later.
 func (run *keyedRun) handlerEnded(wrapped *wrappedRequest) {
 	response := run.response
 	if wrapped == nil {
@@ -515,7 +517,7 @@ func (run *keyedRun) finish(final *recorder, returned bool) {
 		return
 	}
 	if !final.isBroken {
-		final.WriteHeader(http.StatusOK) // unless it has a status
+		final.WriteHeader(http.StatusOK) // no effect if a status was already written
 	}
 	if err := run.end(run.outcome(final)); errors.Is(err, ErrFenced) && !final.isLive {
 		final.isDone = true
@@ -523,7 +525,7 @@ func (run *keyedRun) finish(final *recorder, returned bool) {
 		maps.Copy(final.Header(), run.before)
 		refuse(409, "superseded", "same-key",
 			"another attempt took over while this one was running: retry to get its response").
-			after(time.Second).answer(final.next)
+			after(time.Second).write(final.next)
 	}
 	final.release()
 }
@@ -532,12 +534,13 @@ func (run *keyedRun) finish(final *recorder, returned bool) {
 // sends the same request to another path.
 var released = []int{307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429}
 
-// outcome returns the call that ends the attempt, by the response that the client gets.
+// outcome returns the API call that ends the attempt, chosen from the response that the client
+// receives.
 func (run *keyedRun) outcome(final *recorder) func() error {
 	response, status, stated := final, final.status, final.header.Get(outcomeHeader)
-	isCut := final.isCut()
+	isTruncated := final.isTruncated()
 	if run.returned && run.response.status == status {
-		stated, isCut = cmp.Or(stated, run.response.header.Get(outcomeHeader)), isCut || run.response.isCut()
+		stated, isTruncated = cmp.Or(stated, run.response.header.Get(outcomeHeader)), isTruncated || run.response.isTruncated()
 		if !haveSameEncoding(final.header, run.response.header) { // a retry may accept other encodings
 			response = run.response
 		}
@@ -545,7 +548,7 @@ func (run *keyedRun) outcome(final *recorder) func() error {
 	switch {
 	case stated == "retryable":
 		return run.fail("retryable")
-	case final.isBroken || run.response.isBroken || isCut:
+	case final.isBroken || run.response.isBroken || isTruncated:
 		return run.unknown("the response is incomplete, or an error came after its status")
 	case !run.returned && (status < 400 || run.response.isLive):
 		return run.unknown("a panic")
@@ -571,12 +574,12 @@ func (run *keyedRun) unknown(reason string) func() error {
 	return run.fail("unknown")
 }
 
-// end makes the call that ends the attempt. If that is slow, it continues in the background: the
-// work is done, and an error now would make the client repeat it.
+// end makes the call that ends the attempt. A slow call continues in the background: the work is
+// done, and an error now would make the client repeat the work.
 func (run *keyedRun) end(call func() error) error {
 	ended := make(chan error, 1)
 	go func() {
-		defer run.stopBeat()
+		defer run.stopHeartbeat()
 		ended <- call()
 	}()
 	select {
@@ -626,15 +629,15 @@ func note(r *http.Request) string {
 	return text[1:min(len(text)-1, 256)]
 }
 
-// refusal is the response if the handler does not run, as problem+json.
+// refusal is the problem+json response that is sent when the handler does not run.
 type refusal struct {
-	status           int
-	kind, retry, why string
-	retryAfter       time.Duration
+	status              int
+	kind, retry, detail string
+	retryAfter          time.Duration
 }
 
-func refuse(status int, kind, retry, why string) *refusal {
-	return &refusal{status: status, kind: kind, retry: retry, why: why}
+func refuse(status int, kind, retry, detail string) *refusal {
+	return &refusal{status: status, kind: kind, retry: retry, detail: detail}
 }
 
 func (r *refusal) after(pause time.Duration) *refusal {
@@ -642,7 +645,7 @@ func (r *refusal) after(pause time.Duration) *refusal {
 	return r
 }
 
-func (r *refusal) answer(w http.ResponseWriter) {
+func (r *refusal) write(w http.ResponseWriter) {
 	w.Header().Set("Content-Type", "application/problem+json")
 	w.Header().Set("Idempotency-Retry", r.retry)
 	if r.retryAfter > 0 {
@@ -650,7 +653,7 @@ func (r *refusal) answer(w http.ResponseWriter) {
 	}
 	w.WriteHeader(r.status)
 	json.NewEncoder(w).Encode(Fields{"type": "urn:tenure:idempotency:" + r.kind,
-		"title": http.StatusText(r.status), "status": r.status, "detail": r.why})
+		"title": http.StatusText(r.status), "status": r.status, "detail": r.detail})
 }
 
 // refusalOf returns the response for an error of begin.

@@ -16,7 +16,7 @@ import (
 	"tenure/internal/member"
 )
 
-// shop is a service behind the middleware, which counts what reaches it.
+// shop is a test service behind the middleware. It counts the requests that reach its handler.
 type shop struct {
 	*httptest.Server
 	runs atomic.Int32
@@ -42,12 +42,12 @@ func (s *shop) ask(t *testing.T, path, user, key, body string) (int, string, htt
 	if key != "-" {
 		ask.Header.Set("Idempotency-Key", key)
 	}
-	answer, err := http.DefaultClient.Do(ask)
+	response, err := http.DefaultClient.Do(ask)
 	check(t, err)
-	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
 	check(t, err)
-	return answer.StatusCode, string(text), answer.Header
+	return response.StatusCode, string(text), response.Header
 }
 
 func TestRequestsWithoutAKeyShareNothing(t *testing.T) {
@@ -64,10 +64,10 @@ func TestRequestsWithoutAKeyShareNothing(t *testing.T) {
 	if s.runs.Load() != 0 {
 		t.Fatal("a request was carried out")
 	}
-	answer, err := http.Get(s.URL)
+	response, err := http.Get(s.URL)
 	check(t, err)
-	answer.Body.Close()
-	if answer.StatusCode != 200 || s.runs.Load() != 1 {
+	response.Body.Close()
+	if response.StatusCode != 200 || s.runs.Load() != 1 {
 		t.Fatal("GET needs no key")
 	}
 }
@@ -98,7 +98,7 @@ func TestAKeyBelongsToItsCallerAndRoute(t *testing.T) {
 	}
 }
 
-func TestOneHandlerInTwoPlacesHasTwoRoutes(t *testing.T) {
+func TestOneHandlerOnTwoPathsHasTwoRoutes(t *testing.T) {
 	t.Parallel()
 	s := openShop(t, func(w http.ResponseWriter, r *http.Request) { fmt.Fprint(w, r.RequestURI) })
 	pay := s.Config.Handler
@@ -142,7 +142,7 @@ func TestAStreamIsReplayedByteForByte(t *testing.T) {
 	}
 }
 
-func TestAnAnswerThatIsTooLargeIsToldOfAndNotMadeAgain(t *testing.T) {
+func TestATooLargeResponseIsReportedAndTheHandlerDoesNotRunAgain(t *testing.T) {
 	t.Parallel()
 	large := strings.Repeat("x", resultMax+1)
 	s := openShop(t, func(w http.ResponseWriter, _ *http.Request) { io.WriteString(w, large) })
@@ -158,10 +158,10 @@ func TestAnAnswerThatIsTooLargeIsToldOfAndNotMadeAgain(t *testing.T) {
 	}
 }
 
-func TestACallerThatLeavesGetsTheAnswerLater(t *testing.T) {
+func TestACallerThatDisconnectsGetsTheResponseOnRetry(t *testing.T) {
 	t.Parallel()
 	ctx, leave := context.WithCancel(t.Context())
-	requests := make(chan context.Context, 2) // as the middleware gets them
+	requests := make(chan context.Context, 2) // the contexts of the requests, as the middleware receives them
 	s := openShop(t, func(w http.ResponseWriter, r *http.Request) {
 		leave()
 		<-(<-requests).Done()
@@ -248,7 +248,7 @@ func TestStatusAndOutcomeHeaderDecideAboutTheKey(t *testing.T) {
 	}
 }
 
-func TestAPanicLeavesOpenWhatWasDone(t *testing.T) {
+func TestAPanicMakesTheOutcomeUnknown(t *testing.T) {
 	t.Parallel()
 	s := openShop(t, func(http.ResponseWriter, *http.Request) { panic(http.ErrAbortHandler) })
 	ask, err := http.NewRequest("POST", s.URL+"/panic", nil)

@@ -27,7 +27,8 @@ var errEmptyValue = errors.New("has an empty value: is a variable not set?")
 
 var escapeField = strings.NewReplacer("%", "%25", ",", "%2C", "=", "%3D").Replace
 
-// KeyText returns a key as the server and `tenure once` know it, such as type=welcome,user=42.
+// KeyText returns a key in the text form that the server and `tenure once` use, such as
+// type=welcome,user=42.
 func KeyText(key Key) (string, error) {
 	text, err := keyText(reflect.ValueOf(key))
 	if err != nil {
@@ -82,7 +83,7 @@ func keyValue(value reflect.Value) (string, error) {
 		return strconv.FormatInt(value.Int(), 10), nil
 	case value.CanUint() && kind != reflect.Uintptr:
 		return strconv.FormatUint(value.Uint(), 10), nil
-	case kind == reflect.Float64: // encoding/json decodes integers as this
+	case kind == reflect.Float64: // encoding/json decodes integers as float64
 		if number := value.Float(); number == math.Trunc(number) && math.Abs(number) < exactMax {
 			return strconv.FormatInt(int64(number), 10), nil
 		}
@@ -100,7 +101,8 @@ var (
 	keyWords   = regexp.MustCompile(`[A-Za-z0-9\x{80}-\x{10ffff}]+`)
 	keyAddress = regexp.MustCompile(`^0x[0-9a-fA-F]{10,12}$`)
 	emptyField = regexp.MustCompile(`(?:^|,)([a-z_. -]*)=\s*(?:,|$)`)
-	// Random ids can also end with "-", but they have capitals or digits.
+	// Matches a key that ends in a separator. Random ids can also end with "-", but they contain
+	// capitals or digits.
 	cutShort = regexp.MustCompile(`^[-a-z_:/.]*[-:]$`)
 
 	keyMistakes = []struct {
@@ -115,8 +117,8 @@ var (
 	}
 )
 
-// checkKeyText finds the traces that faulty programs leave in a key. Keys may come from programs in
-// other languages, so the rules are the same in all clients.
+// checkKeyText rejects keys that contain signs of a bug, such as "undefined". Keys may come from
+// programs in other languages, so the rules are the same in all clients.
 func checkKeyText(text string) error {
 	if strings.TrimSpace(text) == "" {
 		return errEmptyValue

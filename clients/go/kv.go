@@ -8,9 +8,9 @@ import (
 // Record is a key with its value.
 type Record struct {
 	Key, Value string
-	Version    uint64 // number of changes since it was created, which counts as the first
-	Revision   uint64 // of its last change
-	Session    uint64 // the session with which it ends, or 0
+	Version    uint64 // 1 when the key is created, incremented by each change
+	Revision   uint64 // revision of the key's last change
+	Session    uint64 // the session whose end deletes the key, or 0
 }
 
 // UnmarshalJSON decodes a record in the format of the server.
@@ -36,7 +36,7 @@ type header struct {
 	Revision uint64 `json:"revision,string"`
 }
 
-// Get reads a key. A key that does not exist is ErrNotFound.
+// Get reads a key. It returns ErrNotFound if the key does not exist.
 func (c *Client) Get(ctx context.Context, key string) (Record, error) {
 	var reply struct{ Record Record }
 	err := c.Read(ctx, "kv:get", Fields{}.set("key", []byte(key)), &reply)
@@ -46,20 +46,20 @@ func (c *Client) Get(ctx context.Context, key string) (Record, error) {
 // List reads all keys with this prefix, in order.
 func (c *Client) List(ctx context.Context, prefix string) ([]Record, error) {
 	var all []Record
-	ask := Fields{"prefix": true}.set("key", []byte(prefix))
+	body := Fields{"prefix": true}.set("key", []byte(prefix))
 	for {
 		var page struct {
 			Records []Record
 			Next    string
 		}
-		if err := c.Read(ctx, "kv:range", ask, &page); err != nil {
+		if err := c.Read(ctx, "kv:range", body, &page); err != nil {
 			return nil, err
 		}
 		all = append(all, page.Records...)
 		if page.Next == "" {
 			return all, nil
 		}
-		ask["resume"] = page.Next
+		body["resume"] = page.Next
 	}
 }
 

@@ -5,9 +5,9 @@ import (
 	"fmt"
 )
 
-// Leader waits until this process leads, or until ctx ends. A leader is the holder of a lock, which
-// publishes a Value such as its address. So RequireLock refuses the writes of a former leader, and
-// Release lets the next one lead.
+// Leader waits until this process is the leader, or until ctx ends. A leader is the holder of a
+// lock, and publishes a Value such as its address. RequireLock therefore refuses the writes of a
+// former leader, and Release passes leadership to the next candidate.
 //
 // With Wait, Leader returns ErrHeld or ErrTimeoutWaiting if another process still leads after that
 // time.
@@ -23,20 +23,21 @@ func (l *Lock) Publish(ctx context.Context, value string) error {
 	return l.session.client.Change(ctx, "locks:publish", l.required().set("value", []byte(value)), nil)
 }
 
-// WhoLeads returns what the leader publishes, and its token, or ErrNotFound without a leader.
-func (c *Client) WhoLeads(ctx context.Context, name string) (value string, token uint64, err error) {
+// GetLeader returns the value that the leader publishes, and its token. It returns ErrNotFound if
+// there is no leader.
+func (c *Client) GetLeader(ctx context.Context, name string) (value string, token uint64, err error) {
 	var reply struct {
 		Lock struct {
 			Holders []struct {
 				Value      string
 				ValueBytes []byte `json:"value_bytes"`
 				Token      uint64 `json:"token,string"`
-				Depth      int    // 0: it was released, and a delay keeps it from others
+				Depth      int    // 0 if the lock was released, but its release delay has not ended
 			}
 		}
 	}
-	ask := Fields{"name": name, "waiters_limit": 1, "events_limit": 0}
-	if err := c.Read(ctx, "locks:get", ask, &reply); err != nil {
+	body := Fields{"name": name, "waiters_limit": 1, "events_limit": 0}
+	if err := c.Read(ctx, "locks:get", body, &reply); err != nil {
 		return "", 0, err
 	}
 	for _, holder := range reply.Lock.Holders {

@@ -7,12 +7,12 @@ import (
 
 // lease is the time for which this process may use a session.
 //
-// It counts from when the last successful renewal was sent. The server counts from when it arrived,
-// so this process considers the session lost before it can end. After that, late responses do not
-// matter.
+// The lease starts when the last successful renewal was sent. The server measures from when the
+// renewal arrived, so this process considers the session lost before the server can expire it. A
+// lost lease stays lost, even if a late response arrives.
 type lease struct {
-	ttl  time.Duration // as the server granted it
-	sent time.Duration // by bootTime
+	ttl  time.Duration // the TTL that the server granted
+	sent time.Duration // when the last successful renewal was sent, as a bootTime value
 	lost error
 }
 
@@ -35,7 +35,7 @@ func (l *lease) check(now time.Duration) error {
 	return l.lost
 }
 
-// renewed extends the lease after a renewal that was sent earlier and answered now.
+// renewed extends the lease when the response to a renewal arrives. The new period starts at sent.
 func (l *lease) renewed(sent, ttl, now time.Duration) {
 	if l.check(now) == nil && sent > l.sent {
 		l.sent, l.ttl = sent, ttl

@@ -37,16 +37,17 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	// The server refuses this try if others are waiting, so it does not jump the queue.
 	lock, err := c.lockAtOnce(ctx, name, o)
 	if o.wait == 0 || !errors.Is(err, ErrHeld) {
-		return lock, named("lock", err)
+		return lock, withCallName("lock", err)
 	}
 	session, err := c.session(ctx, o)
 	if err != nil {
-		return nil, named("lock", err)
+		return nil, withCallName("lock", err)
 	}
 	lock, err = session.lock(ctx, name, o, true)
 	if err != nil {
-		// This also ends the wait, and frees the lock if the response that granted it was lost.
-		briefly(func() { session.End(ctx) })
+		// Ending the session also cancels the wait, and releases the lock if the response that
+		// granted it was lost.
+		cleanUpBriefly(func() { session.End(ctx) })
 		return nil, err
 	}
 	return lock, nil
@@ -54,11 +55,11 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 
 // lockAtOnce creates a session and takes the lock in one transaction, which cannot wait.
 func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock, error) {
-	id, owner, create := draw()>>1, newOwner(), o.session() // ids are below 2^63
+	id, owner, create := randomID()>>1, newOwner(), o.session() // ids are below 2^63
 	create["id"] = id
 	body := Fields{"then": []Fields{{"session_create": create}, {"lock_acquire": o.acquire(name, id, owner)}}}
 	var reply struct {
-		Answers [2]struct {
+		Responses [2]struct {
 			Session sessionCreated `json:"session_create"`
 			Lock    lockGranted    `json:"lock_acquire"`
 		} `json:"answers"`
@@ -74,11 +75,11 @@ func (c *Client) lockAtOnce(ctx context.Context, name string, o options) (*Lock,
 	if err := c.grant(ctx, context.WithoutCancel(ctx), "txn:run", body, options{}, &reply, withdraw); err != nil {
 		return nil, err
 	}
-	s := c.keepSession(ctx, reply.Answers[0].Session, sent)
+	s := c.keepSession(ctx, reply.Responses[0].Session, sent)
 	if lost := s.Check(); lost != nil {
 		return nil, lost // this process may have been frozen before it read the response
 	}
-	return s.hold(ctx, name, owner, reply.Answers[1].Lock, true), nil
+	return s.hold(ctx, name, owner, reply.Responses[1].Lock, true), nil
 }
 
 // Lock takes a lock under this session.
@@ -107,15 +108,15 @@ func (s *Session) lock(ctx context.Context, name string, o options, isOwn bool) 
 		return nil, lost // this process may have been frozen before it read the response
 	}
 	if err != nil {
-		return nil, named("lock", err)
+		return nil, withCallName("lock", err)
 	}
 	return s.hold(ctx, name, owner, reply, isOwn), nil
 }
 
 // newOwner returns an id for one lock, so two goroutines that share a session exclude each other.
-func newOwner() string { return hostname() + "/" + pid + "/" + strconv.FormatUint(draw(), 16) }
+func newOwner() string { return hostname() + "/" + pid + "/" + strconv.FormatUint(randomID(), 16) }
 
-// acquire returns the fields that take a lock without a wait.
+// acquire returns the request fields that acquire a lock without waiting.
 func (o options) acquire(name string, session uint64, owner string) Fields {
 	body := Fields{"name": name, "session": session, "owner_id": owner}
 	maps.Copy(body, o.lock)
@@ -145,16 +146,17 @@ func (s *Session) hold(ctx context.Context, name, owner string, granted lockGran
 	return l
 }
 
-// grant makes a call that may have to wait in a queue. The place in the queue belongs to the
-// request id, so several short calls can share it. If the caller gives up or the outcome is
-// unknown, withdraw leaves the queue and gives back what was granted, unless life has ended.
+// grant makes a call that may have to wait in a queue. The queue position belongs to the request
+// id, so it survives across several short tries. If the caller gives up or the outcome is unknown,
+// grant calls withdraw to cancel the wait and release anything that was granted, unless life has
+// ended.
 func (c *Client) grant(
 	ctx, life context.Context, call string, body Fields, o options, reply any,
 	withdraw func(context.Context, request) error,
 ) error {
 	r, ids := request{call: call, body: o.waiting(body)}, &c.changeIDs
 	if o.wait > 0 {
-		r.patience, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs
+		r.maxWait, r.tryTime, ids = o.wait, c.waitTry, &c.waitIDs
 	}
 	id, done := ids.begin()
 	r.id = &id
@@ -167,13 +169,14 @@ func (c *Client) grant(
 		done()
 		return err
 	}
-	briefly(func() {
+	cleanUpBriefly(func() {
 		defer done()
 		life, cancel := context.WithTimeout(life, retryMax)
 		defer cancel()
-		// The call itself may arrive after the first withdrawal, which then finds nothing.
+		// The original call may reach the server after the first withdrawal, so withdraw again if
+		// nothing was found.
 		for range 2 {
-			again := untilAnswered(life, func() error { return withdraw(life, r) })
+			again := retryUntilResponse(life, func() error { return withdraw(life, r) })
 			if !errors.Is(again, ErrNotFound) {
 				return
 			}
@@ -183,9 +186,9 @@ func (c *Client) grant(
 	return err
 }
 
-// briefly cleans up after a call that has failed. The caller may be about to exit, so it waits only
-// for a moment. The rest happens in the background.
-func briefly(clean func()) {
+// cleanUpBriefly runs the cleanup after a failed call. It waits only briefly, because the caller
+// may be about to exit. A slow cleanup continues in the background.
+func cleanUpBriefly(clean func()) {
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
@@ -204,8 +207,8 @@ func (s *Session) withdrawLock(ctx context.Context, name, owner string, id *requ
 			Token uint64 `json:"token,string"`
 		}
 	}
-	ask := Fields{"name": name, "session": s.id, "owner_id": owner, "acquire": id}
-	if err := s.client.Change(ctx, "locks:cancel", ask, &reply); err != nil || reply.Granted == nil {
+	body := Fields{"name": name, "session": s.id, "owner_id": owner, "acquire": id}
+	if err := s.client.Change(ctx, "locks:cancel", body, &reply); err != nil || reply.Granted == nil {
 		return err
 	}
 	return s.release(ctx, name, owner, reply.Granted.Token)
@@ -226,7 +229,8 @@ func (l *Lock) Token() uint64 { return l.token }
 // Session is the session that holds the lock.
 func (l *Lock) Session() *Session { return l.session }
 
-// Slots are the numbers of its permits, from 0. Each permit has its own fencing tokens.
+// Slots returns the indexes of the permits held, starting at 0. Each permit has its own fencing
+// tokens.
 func (l *Lock) Slots() []int { return l.slots }
 
 // Context ends when the lock is lost or released, and with the context that was passed to Lock.
@@ -259,7 +263,7 @@ func (l *Lock) Release(ctx context.Context) error {
 	l.end(fmt.Errorf("tenure: %w: %q was released", ErrLost, l.name))
 	if lost != nil {
 		if l.isOwn {
-			s.End(ctx) // it may live, although the lock was taken away
+			s.End(ctx) // the session may still be alive although the lock was revoked
 		}
 		return lost
 	}
@@ -267,13 +271,13 @@ func (l *Lock) Release(ctx context.Context) error {
 		return l.endSession(ctx)
 	}
 	release := func(ctx context.Context) error { return s.release(ctx, l.name, l.owner, l.token) }
-	parting, cancel := s.client.parting(ctx)
+	releasing, cancel := s.client.releaseContext(ctx)
 	defer cancel()
-	err := release(parting)
-	if mayPass(err) {
-		go untilAnswered(s.ctx, func() error { return release(s.ctx) })
+	err := release(releasing)
+	if isRetryable(err) {
+		go retryUntilResponse(s.ctx, func() error { return release(s.ctx) })
 	}
-	return named("release", err)
+	return withCallName("release", err)
 }
 
 // endSession ends the session that was created for this lock, which also frees the lock. The same
@@ -282,7 +286,7 @@ func (l *Lock) endSession(ctx context.Context) error {
 	s := l.session
 	s.keeper.Stop()
 	s.end(errEnded)
-	ctx, cancel := s.client.parting(ctx)
+	ctx, cancel := s.client.releaseContext(ctx)
 	defer cancel()
 	ending := Fields{"id": s.id, "token": s.token}
 	err := s.client.Change(ctx, "txn:run", Fields{
@@ -293,10 +297,10 @@ func (l *Lock) endSession(ctx context.Context) error {
 		s.client.Change(ctx, "sessions:end", ending, nil)
 		return fmt.Errorf("tenure: %w: %w", ErrLost, err)
 	}
-	return named("release", err)
+	return withCallName("release", err)
 }
 
-// required is the lock as a condition of a change.
+// required returns the condition that makes a change depend on holding this lock.
 func (l *Lock) required() Fields {
 	return Fields{"name": l.name, "token": l.token, "session": l.session.id}
 }

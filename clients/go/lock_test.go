@@ -17,7 +17,7 @@ func TestALockIsHeldByOneAndNamesItsHolder(t *testing.T) {
 	check(t, err)
 	_, err = client.Lock(ctx, "held")
 	wants(t, err, ErrHeld)
-	var refused *Refused
+	var refused *RefusedError
 	if !errors.As(err, &refused) || refused.Facts["token"] == "" || refused.Facts["holder_session"] == "" {
 		t.Fatalf("no facts in %#v", err)
 	}
@@ -89,7 +89,7 @@ func TestAStoppedProgramDoesNotWaitForAServer(t *testing.T) {
 	t.Parallel()
 	way := startProxy(t)
 	client := connect(t, way.Addr().String())
-	client.timeout, client.partingTime = time.Hour, partingTime
+	client.timeout, client.releaseTimeout = time.Hour, releaseTimeout
 	ctx, stop := context.WithCancel(t.Context())
 	lock, err := client.Lock(ctx, "parted", TTL(time.Hour))
 	check(t, err)
@@ -97,7 +97,7 @@ func TestAStoppedProgramDoesNotWaitForAServer(t *testing.T) {
 	released, direct := make(chan error, 1), connect(t)
 	go func() { released <- lock.Release(ctx) }()
 	eventually(t, "the release has arrived", func() bool {
-		_, _, err := direct.WhoLeads(t.Context(), "parted")
+		_, _, err := direct.GetLeader(t.Context(), "parted")
 		return errors.Is(err, ErrNotFound)
 	})
 	stop()
@@ -135,7 +135,7 @@ func TestALeadThatIsTakenAwayEndsItsContext(t *testing.T) {
 	check(t, next.Release(ctx))
 }
 
-func TestALockThatComesLateComesWithTimeLeft(t *testing.T) {
+func TestALockGrantedAfterALongWaitHasTimeLeft(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
 	holder, err := client.Lock(ctx, "late", TTL(time.Hour))
@@ -151,7 +151,8 @@ func TestALockThatComesLateComesWithTimeLeft(t *testing.T) {
 	outlast(t, client, renewedTTL)
 	check(t, holder.Release(ctx))
 	check(t, <-granted)
-	// Its first TTL is over, so time is left only if it was renewed while it waited.
+	// The session's first TTL has passed, so it is still valid only if it was renewed during the
+	// wait.
 	check(t, lock.Check())
 	check(t, lock.Release(ctx))
 }
@@ -159,7 +160,7 @@ func TestALockThatComesLateComesWithTimeLeft(t *testing.T) {
 func TestAWaiterIsServedInOrderAndRenewedMeanwhile(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
-	client.waitTry = 100 * time.Millisecond // so one wait is many calls
+	client.waitTry = 100 * time.Millisecond // splits one wait into many calls
 	holder, err := client.Lock(ctx, "queue", TTL(time.Hour))
 	check(t, err)
 	got := make(chan string, 2)
@@ -186,7 +187,7 @@ func TestAWaiterIsServedInOrderAndRenewedMeanwhile(t *testing.T) {
 	}
 }
 
-func TestWhoeverStopsWaitingLeavesTheQueue(t *testing.T) {
+func TestACallerThatStopsWaitingLeavesTheQueue(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	holder, err := client.Lock(t.Context(), "left", TTL(time.Hour))
@@ -215,12 +216,12 @@ func TestWhoeverStopsWaitingLeavesTheQueue(t *testing.T) {
 	check(t, next.Release(t.Context()))
 }
 
-func TestAFrozenProcessLearnsItAtItsNextCheck(t *testing.T) {
+func TestAFrozenProcessDetectsTheLossAtItsNextCheck(t *testing.T) {
 	t.Parallel()
 	ctx, client := t.Context(), connect(t)
 	lock, err := client.Lock(ctx, "frozen", TTL(15*time.Second))
 	check(t, err)
-	// A machine that slept 60 s: no timer ran, and the renewals stand still.
+	// Simulate a machine that slept for 60 s: no timer fired, and no renewal was sent.
 	lock.session.mu.Lock()
 	lock.session.lease.sent -= time.Minute
 	lock.session.mu.Unlock()
@@ -249,24 +250,24 @@ func TestReleaseWorksAfterItsContextEnded(t *testing.T) {
 	check(t, err)
 	lock, err = client.Lock(t.Context(), "stopping")
 	check(t, err)
-	value, token, err := client.WhoLeads(t.Context(), "stopping/leader")
+	value, token, err := client.GetLeader(t.Context(), "stopping/leader")
 	check(t, err)
 	if value != "second" || token != next.Token() {
 		t.Fatal(value, token)
 	}
 	check(t, next.Publish(t.Context(), "\xff"))
-	if value, _, err = client.WhoLeads(t.Context(), "stopping/leader"); err != nil || value != "\xff" {
+	if value, _, err = client.GetLeader(t.Context(), "stopping/leader"); err != nil || value != "\xff" {
 		t.Fatal(value, err)
 	}
 	check(t, next.Release(t.Context()))
 	check(t, lock.Release(t.Context()))
-	_, _, err = client.WhoLeads(t.Context(), "stopping/leader")
+	_, _, err = client.GetLeader(t.Context(), "stopping/leader")
 	wants(t, err, ErrNotFound)
 }
 
 // After SIGTERM, every context of a program has ended or is about to end. The next holder must not
 // have to wait for the TTL.
-func TestTheNextOneHasItWithinASecond(t *testing.T) {
+func TestTheNextWaiterGetsTheLockWithinASecond(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	ended, cancel := context.WithCancel(t.Context())

@@ -104,8 +104,8 @@ type bufferedWriter struct {
 func (b *bufferedWriter) WriteHeader(status int)         { b.status = status }
 func (b *bufferedWriter) Write(part []byte) (int, error) { return b.body.Write(part) }
 
-// transactions returns the usual ways to commit after a handler, and to report that this failed.
-// Only the first commit can fail.
+// transactions returns middleware for the usual ways to commit after a handler and to report a
+// failed commit. Only the first commit can fail.
 func transactions(firstFails bool) map[string]layer {
 	var commits atomic.Int32
 	fails := func() bool { return commits.Add(1) == 1 && firstFails }
@@ -145,11 +145,11 @@ func TestAResponseIsStoredOnlyIfItsCommitSucceeds(t *testing.T) {
 	t.Parallel()
 	for _, fails := range []bool{false, true} {
 		for name := range transactions(fails) {
-			for _, place := range []string{"inside", "outside"} {
-				t.Run(fmt.Sprint(name, " ", place, " ", fails), func(t *testing.T) {
+			for _, position := range []string{"inside", "outside"} {
+				t.Run(fmt.Sprint(name, " ", position, " ", fails), func(t *testing.T) {
 					transaction := transactions(fails)[name]
 					layers := []layer{protect(t), transaction}
-					if place == "outside" {
+					if position == "outside" {
 						layers = []layer{WrapServer, transaction, protect(t)}
 					}
 					var runs atomic.Int32

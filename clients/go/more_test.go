@@ -32,7 +32,7 @@ func TestSettingsFollowChangesAndKeepWhatCanBeRead(t *testing.T) {
 	changed := settings.Changed()
 	publish(t, client, "follow/limits", `{"rate": 100}`)
 	<-changed
-	publish(t, client, "follow/limits", `{"rate": "many"}`) // no number
+	publish(t, client, "follow/limits", `{"rate": "many"}`) // cannot be decoded: the rate is not a number
 	publish(t, client, "follow/limits", `{"rate": 300}`)
 	eventually(t, "the newest one holds", func() bool { return settings.Get().Rate == 300 })
 }
@@ -44,7 +44,8 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	if rate := Follow(t.Context(), client, "outage/limits", limits{}, LastKnown(file)).Get().Rate; rate != 100 {
 		t.Fatal(rate)
 	}
-	// Unlike a buffer, a file can be written by the goroutines of earlier starts.
+	// Log to a file: unlike a buffer, it is safe to share with goroutines left over from earlier
+	// starts.
 	log, err := os.Create(file + ".log")
 	check(t, err)
 	defer log.Close()
@@ -75,7 +76,7 @@ func TestAProgramStartsWithTheLastKnownSettings(t *testing.T) {
 	}
 }
 
-func TestAnEffectHappensOnceWhoeverIsAskedForIt(t *testing.T) {
+func TestAnEffectHappensOnceAcrossCallers(t *testing.T) {
 	t.Parallel()
 	client, runs := connect(t), atomic.Int32{}
 	var all sync.WaitGroup
@@ -99,7 +100,7 @@ func TestAnEffectHappensOnceWhoeverIsAskedForIt(t *testing.T) {
 	}
 }
 
-func TestAFailedEffectIsFreeForTheNextOne(t *testing.T) {
+func TestAFailedEffectCanBeRetried(t *testing.T) {
 	t.Parallel()
 	ctx, client, failed := t.Context(), connect(t), errors.New("no route")
 	var attempts []Attempt
@@ -175,7 +176,7 @@ func TestAnEffectThatWasCutOffIsNotRepeated(t *testing.T) {
 	client, effect := connect(t), Effect{"type": "cut-off"}
 	ctx, cancel := context.WithCancel(t.Context())
 	_, err := client.Once(ctx, effect, func(ctx context.Context, _ Attempt) (string, error) {
-		cancel() // as SIGTERM does, while the payment is on its way
+		cancel() // like SIGTERM while the payment is in flight
 		<-ctx.Done()
 		return "", ctx.Err()
 	})
@@ -235,12 +236,12 @@ func TestTheLastSeatIsSoldOnce(t *testing.T) {
 	ended, cancel := context.WithCancel(ctx)
 	cancel()
 	check(t, hold.Release(ended))
-	hold, err = client.Reserve(ctx, "concert", 2, TTL(time.Hour), Wait(time.Minute)) // the caller that has left does not wait any more
+	hold, err = client.Reserve(ctx, "concert", 2, TTL(time.Hour), Wait(time.Minute)) // the caller that gave up is no longer in the queue
 	check(t, err)
 	hold.client = unreachable(t) // no server gets the confirmation
 	wants(t, hold.Confirm(ctx), ErrUnavailable)
 	hold.client = client
-	check(t, hold.Release(ctx)) // deferred
+	check(t, hold.Release(ctx)) // like a deferred Release
 	check(t, hold.Confirm(ctx))
 	_, err = client.Reserve(ctx, "concert", 1, Wait(100*time.Millisecond))
 	wants(t, err, ErrTimeoutWaiting)
@@ -252,11 +253,11 @@ func TestATransactionIsWholeOrNothing(t *testing.T) {
 	lock, err := client.Lock(ctx, "txn")
 	check(t, err)
 	sold := client.Counter("txn/sold")
-	buy := func(who string) (bool, error) {
+	buy := func(buyer string) (bool, error) {
 		return client.Txn().Require(lock).
 			If(KeyAbsent("txn/seat"), CounterWithin(sold, Max(199))).
-			Then(OpPut("txn/seat", who), OpAdd(sold, 1), OpEnqueue("txn/tickets", []byte(who)), OpOnce(Effect{"txn": who}, OpDelete("txn/wish"))).
-			Else(OpPut("txn/late", who)).
+			Then(OpPut("txn/seat", buyer), OpAdd(sold, 1), OpEnqueue("txn/tickets", []byte(buyer)), OpOnce(Effect{"txn": buyer}, OpDelete("txn/wish"))).
+			Else(OpPut("txn/late", buyer)).
 			Commit(ctx)
 	}
 	if won, err := buy("ann"); err != nil || !won {

@@ -16,9 +16,9 @@ import (
 // Done is the outcome of work that happens once.
 type Done[T any] struct {
 	Result T    // what the work returned, now or the first time
-	Ran    bool // the work ran in this call
-	// Unconfirmed means that a process died during the work, which counts as done because of Skip.
-	// It may never have been done, and it has no result.
+	Ran    bool // true if this call ran the work
+	// Unconfirmed means that a process died during the work, and Skip treats the work as done. The
+	// work may never have happened, and there is no result.
 	Unconfirmed bool
 }
 
@@ -27,7 +27,7 @@ type Done[T any] struct {
 type FailedError struct {
 	Key    string
 	Status int    // such as the exit code
-	Output string // empty if it was too large to store
+	Output string // empty if the output was too large to store
 }
 
 func (f *FailedError) Error() string {
@@ -39,16 +39,17 @@ func (f *FailedError) Error() string {
 }
 
 // Once does work once, in whichever process calls it first, and stores its result for 30 days, or
-// as long as Retention says. Later callers get the result. If it has more than 256 KiB, they get
-// ErrResultNotRetained. If a permanent failure is stored for the key, they get a *FailedError.
+// as long as Retention specifies. Later callers get the result. If it has more than 256 KiB, they
+// get ErrResultNotRetained. If a permanent failure is stored for the key, they get a *FailedError.
 //
 // If another process is doing the work, Once returns ErrInFlight at once, or waits as long as Wait
-// allows. If work returns an error, the next caller may retry. In three cases it is unknown
-// whether the effect has happened: the error is ErrUnknown, the context of work has ended, or the
-// process has died. Then OnDeath decides what the next caller gets. Wrap ErrUnknown yourself if
-// another service does not answer in time.
+// allows. If work returns an error, the next caller may retry. In three cases it is unknown whether
+// the effect has happened: the error is ErrUnknown, the context of work has ended, or the process
+// has died. Then OnDeath decides what the next caller gets. Wrap ErrUnknown yourself if another
+// service does not respond in time.
 //
-// The context of work ends with ctx, and if another process may have started the work again.
+// The context passed to work ends when ctx ends, or when another process may have restarted the
+// work.
 func (c *Client) Once(
 	ctx context.Context, key Key, work func(context.Context, Attempt) (string, error), options ...OnceOption,
 ) (Done[string], error) {
@@ -59,7 +60,7 @@ func (c *Client) Once(
 //
 //	done, err := tenure.OnceJSON(ctx, client, order.ID, func(context.Context, tenure.Attempt) (Receipt, error) { ... })
 //
-// A string and a []byte are stored as they are, and other values as JSON, which clients in other
+// A string and a []byte are stored unchanged, and other values as JSON, which clients in other
 // languages can read. The first caller gets the decoded result too, so all callers get equal ones,
 // without unexported fields.
 //
@@ -77,22 +78,22 @@ func OnceJSON[T any](
 		return Done[T]{}, err
 	}
 	a, replay, err := c.begin(ctx, ctx, Fields{"key": name}, Fields{"note": processName()}, o)
-	var refused *Refused
+	var refused *RefusedError
 	if errors.As(err, &refused) && refused.Code == ErrResultNotRetained && refused.Facts["failed"] == "true" {
 		status, _ := strconv.Atoi(refused.Facts["status"])
 		return Done[T]{}, &FailedError{Key: name, Status: status}
 	}
 	if err != nil {
-		return Done[T]{}, named("once", err)
+		return Done[T]{}, withCallName("once", err)
 	}
 	if replay != nil {
 		return replayedResult[T](name, replay)
 	}
 	working, stop := context.WithCancelCause(ctx)
 	defer stop(nil)
-	defer a.beat(stop)()
+	defer a.heartbeat(stop)()
 
-	failure := "unknown" // unless work returns: it may panic
+	failure := "unknown" // the outcome that is reported if work panics
 	defer func() {
 		if failure == "" {
 			return
@@ -172,7 +173,8 @@ func encodeResult[T any](result T) (media string, body []byte, decoded T, err er
 		decoded, err = decodeResult[T](media, body)
 	}
 	if err == nil && media == mediaJSON {
-		// For example, an int64 in an `any` is decoded as a float64, without its last digits.
+		// Detect lossy round trips: for example, an int64 in an `any` is decoded as a float64 and
+		// loses its last digits.
 		again, _ := json.Marshal(decoded)
 		before, _ := canonical(body)
 		if after, _ := canonical(again); after != before {
@@ -194,8 +196,8 @@ func hasOnlyUnexportedFields(value reflect.Value) bool {
 		!slices.ContainsFunc(reflect.VisibleFields(value.Type()), reflect.StructField.IsExported)
 }
 
-// decodeResult reads a stored result. A type that cannot hold text reads it as JSON, so that it
-// works with the output of a command, or with a result that an operator has entered.
+// decodeResult reads a stored result. If T cannot hold text, the result is parsed as JSON, so that
+// decoding also works with the output of a command, or with a result that an operator has entered.
 func decodeResult[T any](media string, body []byte) (result T, err error) {
 	switch target := any(&result).(type) {
 	case *string:

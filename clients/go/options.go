@@ -9,7 +9,7 @@ import (
 	"time"
 )
 
-// Options fit some calls and not others, and the compiler knows which.
+// Each call has its own option interface, so the compiler rejects options that do not apply.
 type (
 	// SessionOption is an option of Session.
 	SessionOption interface {
@@ -39,9 +39,9 @@ type options struct {
 	ttl       time.Duration
 	hasTTL    bool
 	wait      time.Duration
-	lock      Fields // of the call that takes a lock
+	lock      Fields // extra fields for the lock acquire request
 	onDeath   OnDeath
-	retention time.Duration // 0: the default of the server
+	retention time.Duration // 0 selects the server's default
 
 	service      string
 	maxBody      int64
@@ -82,7 +82,7 @@ func (TTL) forLock()    {}
 func (TTL) forOnce()    {}
 func (TTL) forReserve() {}
 
-// Wait is how long to wait for something that another process has. Locks and reservations are
+// Wait is how long to wait for a resource that another process holds. Locks and reservations are
 // granted in the order of arrival.
 type Wait time.Duration
 
@@ -102,7 +102,7 @@ func (Wait) forLock()    {}
 func (Wait) forOnce()    {}
 func (Wait) forReserve() {}
 
-// waiting adds the wait to a body.
+// waiting adds the Wait option to a request body.
 func (o options) waiting(body Fields) Fields {
 	if o.wait > waitMax {
 		body["forever"] = true
@@ -125,13 +125,14 @@ func (lockOption) forLock() {}
 // it.
 func Shared() LockOption { return lockOption{"mode": "SHARED"} }
 
-// Permits takes some of the permits of a lock. The first caller decides how many there are.
+// Permits acquires count of the lock's permits. The first caller sets the total number of permits
+// with of.
 func Permits(count, of int) LockOption {
 	return lockOption{"mode": "PERMITS", "permits": count, "of": of}
 }
 
 // Value is what the holder of an exclusive lock publishes, such as its address: at most 64 KiB. See
-// WhoLeads and Publish.
+// GetLeader and Publish.
 func Value(value string) LockOption { return lockOption(Fields{}.set("value", []byte(value))) }
 
 // OnDeath decides what the next caller gets if a process has died, and its work may or may not have
@@ -180,7 +181,7 @@ func (r Retention) check() error {
 
 func (Retention) forOnce() {}
 
-// processName identifies this process for people.
+// processName is a human-readable name for this process.
 var processName = sync.OnceValue(func() string {
 	name := filepath.Base(os.Args[0]) + " on " + hostname()
 	return name[:min(len(name), 255)]

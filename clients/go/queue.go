@@ -13,8 +13,8 @@ func Delay(delay time.Duration) JobOption {
 	return func(job Fields) { job["delay_ms"] = max(delay.Milliseconds(), 0) }
 }
 
-// Unique adds no second job with the same key until the first one is done. As in Once, a key
-// that looks like a mistake is refused with ErrInvalid.
+// Unique deduplicates jobs: no job with the same key is added until this one is done. As in Once, a
+// key that looks like a mistake is refused with ErrInvalid.
 func Unique(key string) JobOption { return func(job Fields) { job["dedup_key"] = key } }
 
 // Group runs the jobs of a group one after the other, in order.

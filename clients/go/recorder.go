@@ -17,7 +17,8 @@ import (
 	"time"
 )
 
-// responseHoldMax is how long a response is held back, so that it is stored before it is sent.
+// responseHoldMax is the longest time that a response is buffered so that it can be stored before
+// it is sent.
 const responseHoldMax = time.Second
 
 // Headers that are not stored with a response, because they belong to one connection, time or
@@ -29,25 +30,26 @@ var notStored = []string{"Set-Cookie", "Date", "Content-Length", "Connection", "
 
 const outcomeHeader = "Idempotency-Outcome"
 
-// recorder records a response, and holds it back until release is called. A response that is
-// flushed, slow or too large to be stored is passed on while it is written.
+// recorder records a response, and buffers it until release is called. A response that is flushed,
+// slow or too large to store is forwarded while it is written.
 type recorder struct {
 	next http.ResponseWriter
 	// ignoresClient hides a disconnect from the handler, so that it completes the response.
 	ignoresClient bool
-	// isProtected is given by WrapServer. If it is false when the response begins, nothing is recorded.
+	// isProtected is set by WrapServer. If it holds false when the response starts, nothing is
+	// recorded.
 	isProtected *atomic.Bool
 
-	status int         // 0: nothing was written
-	header http.Header // as it was when the response began
+	status int         // 0 until something is written
+	header http.Header // a copy from when the response started
 	began  time.Time
 	body   []byte
 	size   int
 	digest hash.Hash
 
-	isLive   bool // the header was passed on
-	isDone   bool // the handler has ended, and later writes are only passed on
-	isBroken bool // the response does not show the outcome
+	isLive   bool // the header has been forwarded
+	isDone   bool // the handler has ended, so later writes are forwarded without recording
+	isBroken bool // the response does not reliably show the request's outcome
 }
 
 func newRecorder(next http.ResponseWriter) *recorder {
@@ -59,8 +61,8 @@ func (r *recorder) Header() http.Header { return r.next.Header() }
 // Unwrap lets http.ResponseController set deadlines.
 func (r *recorder) Unwrap() http.ResponseWriter { return r.next }
 
-// passesOn reports whether the response is only passed on. Call it when something is written.
-func (r *recorder) passesOn() bool {
+// isPassThrough reports whether writes are forwarded without being recorded. Call it on each write.
+func (r *recorder) isPassThrough() bool {
 	if r.isProtected != nil && !r.isProtected.Load() {
 		r.isDone = true
 	}
@@ -69,7 +71,7 @@ func (r *recorder) passesOn() bool {
 
 func (r *recorder) WriteHeader(status int) {
 	switch {
-	case status < 200 || r.passesOn():
+	case status < 200 || r.isPassThrough():
 		r.next.WriteHeader(status)
 	case r.status == 0:
 		r.status, r.header, r.began = status, r.Header().Clone(), time.Now()
@@ -83,7 +85,7 @@ func (r *recorder) WriteHeader(status int) {
 		r.status, r.header = status, r.Header().Clone()
 		r.header.Del("Location")
 		r.header.Del("Content-Length")
-		if r.header.Get("Content-Encoding") == "" { // a compressed stream needs its beginning
+		if r.header.Get("Content-Encoding") == "" { // a compressed stream is unreadable without its first bytes
 			r.body, r.size = nil, 0
 			r.digest.Reset()
 		}
@@ -91,10 +93,10 @@ func (r *recorder) WriteHeader(status int) {
 }
 
 func (r *recorder) Write(part []byte) (int, error) {
-	if r.passesOn() {
+	if r.isPassThrough() {
 		return r.next.Write(part)
 	}
-	r.WriteHeader(http.StatusOK) // unless it has a status
+	r.WriteHeader(http.StatusOK) // no effect if a status was already written
 	r.size += len(part)
 	r.digest.Write(part)
 	if r.size > resultMax || time.Since(r.began) > responseHoldMax {
@@ -116,9 +118,10 @@ func (r *recorder) Flush() { r.FlushError() }
 
 // FlushError is Flush for http.ResponseController.
 func (r *recorder) FlushError() error {
-	if !r.passesOn() {
-		r.WriteHeader(http.StatusOK) // unless it has a status
-		// net/http would detect the type too, but from more bytes in a replay.
+	if !r.isPassThrough() {
+		r.WriteHeader(http.StatusOK) // no effect if a status was already written
+		// Detect the content type now and store it. In a replay, net/http would see more bytes and
+		// might detect another type.
 		_, hasType := r.header["Content-Type"]
 		if !r.isLive && !hasType && len(r.body) > 0 && r.header.Get("Content-Encoding") == "" {
 			r.header.Set("Content-Type", http.DetectContentType(r.body))
@@ -131,7 +134,7 @@ func (r *recorder) FlushError() error {
 	return nil
 }
 
-// Hijack hands over the connection. What is sent over it cannot be recorded.
+// Hijack lets the handler take over the connection. Data sent on it cannot be recorded.
 func (r *recorder) Hijack() (net.Conn, *bufio.ReadWriter, error) {
 	r.goLive()
 	conn, buffers, err := http.NewResponseController(r.next).Hijack()
@@ -149,7 +152,7 @@ func (r *recorder) CloseNotify() <-chan bool {
 	return nil
 }
 
-// goLive passes on what was held back. Later writes are passed on at once.
+// goLive forwards the buffered response. Later writes are forwarded immediately.
 func (r *recorder) goLive() {
 	if r.isLive || r.isDone || r.status == 0 {
 		return
@@ -166,14 +169,14 @@ func (r *recorder) goLive() {
 	}
 }
 
-// release passes on the response, and ends the recording.
+// release forwards the response, and ends the recording.
 func (r *recorder) release() {
 	r.goLive()
 	r.isDone = true
 }
 
-// isCut reports whether the body is shorter than its header says.
-func (r *recorder) isCut() bool {
+// isTruncated reports whether the body is shorter than its Content-Length.
+func (r *recorder) isTruncated() bool {
 	length, err := strconv.Atoi(r.header.Get("Content-Length"))
 	return err == nil && length > r.size && r.status != http.StatusNotModified
 }
@@ -232,8 +235,8 @@ func packageOf(w http.ResponseWriter) string {
 // bufferAround returns the writer of an outer middleware that holds the response back, or nil. Such
 // middleware can still replace the response, for example if its commit fails.
 //
-// net/http has no way to ask a writer about this, so its type decides: it stores bytes, and cannot
-// flush them. Writers that only compress or log rarely match both.
+// net/http cannot report whether a writer buffers, so this is a heuristic on the writer's type: it
+// stores bytes and cannot flush them. Writers that only compress or log rarely match both.
 func bufferAround(w http.ResponseWriter, r *http.Request) http.ResponseWriter {
 	isInServer := r.Context().Value(http.ServerContextKey) != nil
 	for packageOf(w) != "net/http" {
@@ -283,7 +286,7 @@ type bodyCopy struct {
 	source io.Reader
 	limit  int64
 	bytes  []byte
-	err    error // that the source has returned, including io.EOF
+	err    error // the error that source has returned, including io.EOF
 }
 
 func copyBody(r *http.Request, limit int64) *bodyCopy {
@@ -304,7 +307,7 @@ func (b *bodyCopy) Read(part []byte) (n int, err error) {
 	return n, b.err
 }
 
-// Close leaves the rest for all. The server closes the source.
+// Close does nothing, so that the all method can still read the rest. The server closes the source.
 func (b *bodyCopy) Close() error { return nil }
 
 func (b *bodyCopy) isTooLarge() bool { return int64(len(b.bytes)) > b.limit }

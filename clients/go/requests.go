@@ -13,10 +13,10 @@ const openMax = 1000
 // So waits have separate, short series.
 const waitsMax = 64
 
-// numbers creates the ids of changes: each is a number in a random series of this client. All tries
-// of a change have the same id, so the server can repeat its response. Each request also contains
-// which answers have arrived, and the server forgets these.
-type numbers struct {
+// idAllocator issues request ids for changes. An id is a sequence number in a series with a random
+// id. All tries of a change have the same request id, so the server can replay its response. Each
+// request also acknowledges the responses received so far, which lets the server forget them.
+type idAllocator struct {
 	max    uint64
 	mu     sync.Mutex
 	series *series
@@ -25,34 +25,34 @@ type numbers struct {
 type series struct {
 	id     uint64
 	next   uint64
-	oldest uint64 // every response below has arrived
+	oldest uint64 // lowest sequence number whose response has not arrived
 	open   map[uint64]bool
 }
 
 // requestID is the field `request` of a change.
 type requestID struct {
-	Series seriesPlace `json:"series"`
+	Series seriesPosition `json:"series"`
 }
 
-type seriesPlace struct {
+type seriesPosition struct {
 	Series     uint64 `json:"series,string"`
 	Seq        uint64 `json:"seq,string"`
 	AckedBelow uint64 `json:"acked_below,string"`
 }
 
-// begin opens a request. Call done after its last try.
-func (n *numbers) begin() (id requestID, done func()) {
+// begin allocates a request id. Call done after the request's last try.
+func (n *idAllocator) begin() (id requestID, done func()) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	// If an old request is still open, its series becomes too long, and a new one begins.
+	// Start a new series if an old request is still open and has made the current one too long.
 	if n.series == nil || n.series.next-n.series.oldest >= n.max {
-		n.series = &series{id: draw(), next: 1, oldest: 1, open: map[uint64]bool{}}
+		n.series = &series{id: randomID(), next: 1, oldest: 1, open: map[uint64]bool{}}
 	}
 	s := n.series
 	seq := s.next
 	s.next++
 	s.open[seq] = true
-	return requestID{seriesPlace{s.id, seq, s.oldest}}, func() {
+	return requestID{seriesPosition{s.id, seq, s.oldest}}, func() {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		delete(s.open, seq)
@@ -62,9 +62,9 @@ func (n *numbers) begin() (id requestID, done func()) {
 	}
 }
 
-// draw returns a number that no other caller has. math/rand could return the same number in copies
-// of a virtual machine.
-func draw() uint64 {
+// randomID returns a random number that is unique in practice. It uses crypto/rand, because
+// math/rand could return the same number in clones of a virtual machine.
+func randomID() uint64 {
 	var bytes [8]byte
 	rand.Read(bytes[:]) // never fails
 	return binary.LittleEndian.Uint64(bytes[:])

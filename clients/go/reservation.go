@@ -12,7 +12,7 @@ type Reservation struct {
 	client    *Client
 	pool      string
 	id, token uint64
-	deadline  time.Duration // by bootTime
+	deadline  time.Duration // end of the hold, as a bootTime value
 	confirmed atomic.Bool   // Confirm was called, even if it failed
 }
 
@@ -34,7 +34,7 @@ func (c *Client) Reserve(
 		o.ttl = time.Minute
 	}
 	if o.wait > waitMax {
-		o.wait = waitMax // only waits of a session can be longer
+		o.wait = waitMax // only waits under a session may exceed waitMax
 	}
 	var reply struct {
 		ID     uint64 `json:"id,string"`
@@ -46,17 +46,17 @@ func (c *Client) Reserve(
 	sent := bootTime()
 	life := context.WithoutCancel(ctx)
 	err = c.grant(ctx, life, "reservations:reserve", body, o, &reply, func(ctx context.Context, r request) error {
-		return c.giveUp(ctx, pool, r)
+		return c.cancelWait(ctx, pool, r)
 	})
 	if err != nil {
-		return nil, named("reserve", err)
+		return nil, withCallName("reserve", err)
 	}
 	deadline := sent + millis(reply.Waited) + usable(millis(reply.Hold))
 	return &Reservation{client: c, pool: pool, id: reply.ID, token: reply.Token, deadline: deadline}, nil
 }
 
-// giveUp leaves the queue of a pool, and cancels the reservation if it was already granted.
-func (c *Client) giveUp(ctx context.Context, pool string, r request) error {
+// cancelWait leaves the queue of a pool, and cancels the reservation if it was already granted.
+func (c *Client) cancelWait(ctx context.Context, pool string, r request) error {
 	var left struct {
 		Waiters int `json:"waiters,string"`
 	}
@@ -65,12 +65,12 @@ func (c *Client) giveUp(ctx context.Context, pool string, r request) error {
 		return err
 	}
 	// The request no longer waits, so a retry with the same id returns its outcome at once. If the
-	// request had not arrived before, the retry waits, and the next call of giveUp ends that.
+	// request had not arrived before, the retry waits, and the next call of cancelWait ends that.
 	var hold struct{ ID, Token string }
-	r.patience, r.tryTime = 0, 0
-	asking, cancel := context.WithTimeout(ctx, time.Second)
+	r.maxWait, r.tryTime = 0, 0
+	retrying, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	if err := c.do(asking, r, &hold); err != nil {
+	if err := c.do(retrying, r, &hold); err != nil {
 		return err
 	}
 	return c.Change(ctx, "reservations:cancel", Fields{"pool": pool, "id": hold.ID, "token": hold.Token}, nil)
@@ -88,10 +88,10 @@ func (r *Reservation) Check() error {
 }
 
 // Confirm takes the units out of the pool permanently, even after ctx has ended. If the TTL has
-// passed, it returns ErrFenced: another caller may have them.
+// passed, it returns ErrFenced: another caller may have reserved the units.
 func (r *Reservation) Confirm(ctx context.Context) error {
 	r.confirmed.Store(true)
-	ctx, cancel := r.client.settling(ctx)
+	ctx, cancel := r.client.detachedContext(ctx)
 	defer cancel()
 	return r.settle(ctx, "reservations:confirm")
 }
@@ -103,7 +103,7 @@ func (r *Reservation) Release(ctx context.Context) error {
 	if r.confirmed.Load() {
 		return nil
 	}
-	ctx, cancel := r.client.parting(ctx)
+	ctx, cancel := r.client.releaseContext(ctx)
 	defer cancel()
 	return r.settle(ctx, "reservations:cancel")
 }

@@ -20,13 +20,13 @@ var errEnded = fmt.Errorf("tenure: %w: this process has ended the session", ErrL
 type Session struct {
 	client    *Client
 	id, token uint64
-	ctx       context.Context // ends with the session alone
+	ctx       context.Context // ends only when the session ends
 	lose      context.CancelCauseFunc
-	keeper    *time.Timer // starts keep
+	keeper    *time.Timer // starts the renewal loop, keepAlive
 
 	mu    sync.Mutex
 	lease lease
-	due   time.Duration // when to renew, by bootTime
+	due   time.Duration // time of the next renewal, as a bootTime value
 	locks []*Lock
 }
 
@@ -44,7 +44,7 @@ func (c *Client) session(ctx context.Context, o options) (*Session, error) {
 	var reply sessionCreated
 	sent := bootTime()
 	if err := c.Change(ctx, "sessions:create", o.session(), &reply); err != nil {
-		return nil, named("session", err)
+		return nil, withCallName("session", err)
 	}
 	s := c.keepSession(ctx, reply, sent)
 	return s, s.Check()
@@ -62,8 +62,8 @@ type sessionCreated struct {
 	TTL   int64  `json:"ttl_ms,string"`
 }
 
-// keepSession starts to renew a new session. sent is the time before the first try to create it: if
-// only a retry was answered, the TTL has been running since the first one.
+// keepSession starts renewing a new session. sent is the time just before the first try to create
+// it: even if only a retry got a response, the TTL may have been running since the first try.
 func (c *Client) keepSession(ctx context.Context, created sessionCreated, sent time.Duration) *Session {
 	s := &Session{
 		client: c, id: created.ID, token: created.Token,
@@ -72,7 +72,7 @@ func (c *Client) keepSession(ctx context.Context, created sessionCreated, sent t
 	}
 	s.ctx, s.lose = context.WithCancelCause(context.WithoutCancel(ctx))
 	// Many sessions end before their first renewal, and need no goroutine.
-	s.keeper = time.AfterFunc(min(s.due-bootTime(), time.Second), s.keep)
+	s.keeper = time.AfterFunc(min(s.due-bootTime(), time.Second), s.keepAlive)
 	return s
 }
 
@@ -102,7 +102,7 @@ func (s *Session) End(ctx context.Context) error {
 	if lost != nil {
 		return lost
 	}
-	ctx, cancel := s.client.parting(ctx)
+	ctx, cancel := s.client.releaseContext(ctx)
 	defer cancel()
 	body := Fields{"id": s.id, "token": s.token}
 	err := s.client.Change(ctx, "sessions:end", body, nil)
@@ -112,17 +112,17 @@ func (s *Session) End(ctx context.Context) error {
 	return err
 }
 
-func (s *Session) end(why error) {
+func (s *Session) end(cause error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.lease.lost == nil {
-		s.lease.lost = why
+		s.lease.lost = cause
 	}
 	s.lose(s.lease.lost)
 }
 
-// keep renews the session until it is lost.
-func (s *Session) keep() {
+// keepAlive renews the session until it is lost.
+func (s *Session) keepAlive() {
 	for s.Check() == nil {
 		s.mu.Lock()
 		now := bootTime()
@@ -132,7 +132,7 @@ func (s *Session) keep() {
 			s.renew()
 			continue
 		}
-		// Timers stop while the machine sleeps, so none of them is long.
+		// Timers stop while the machine sleeps, so wait for at most a second at a time.
 		select {
 		case <-s.ctx.Done():
 		case <-time.After(min(wait, time.Second)):
@@ -154,11 +154,11 @@ func (s *Session) renew() {
 		var reply struct {
 			Renewals []struct {
 				TTL   int64 `json:"ttl_ms,string"`
-				Error *Refused
+				Error *RefusedError
 			}
 		}
-		ask := Fields{"sessions": []Fields{{"id": s.id, "token": s.token}}}
-		err := s.client.once(s.ctx, min(ttl/6, left), s.client.renewals, "sessions:renew", ask, &reply)
+		body := Fields{"sessions": []Fields{{"id": s.id, "token": s.token}}}
+		err := s.client.once(s.ctx, min(ttl/6, left), s.client.renewals, "sessions:renew", body, &reply)
 		if err == nil && len(reply.Renewals) == 1 && reply.Renewals[0].Error != nil {
 			err = reply.Renewals[0].Error
 		}
@@ -172,7 +172,7 @@ func (s *Session) renew() {
 		s.mu.Lock()
 		third := ttl / 3
 		s.lease.renewed(sent, millis(reply.Renewals[0].TTL), bootTime())
-		s.due = sent + third - rand.N(third/10) // so that many clients spread out
+		s.due = sent + third - rand.N(third/10) // jitter spreads out the renewals of many clients
 		s.mu.Unlock()
 		s.checkLocks()
 		return
@@ -200,10 +200,10 @@ func (s *Session) checkLocks() {
 			}
 		}
 	}
-	ask := Fields{"id": s.id, "owned": true}
-	err := s.client.once(s.ctx, ttl/6, s.client.renewals, "sessions:get", ask, &reply)
+	body := Fields{"id": s.id, "owned": true}
+	err := s.client.once(s.ctx, ttl/6, s.client.renewals, "sessions:get", body, &reply)
 	if err != nil || len(reply.Session.Owned) < reply.Session.OwnedCount {
-		return // no response, or not all of them are listed
+		return // no response, or the list of owned objects is incomplete
 	}
 	for _, lock := range locks {
 		isOwned := false

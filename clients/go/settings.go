@@ -53,7 +53,7 @@ func LastKnown(file string) SettingsOption { return func(o *settingsOptions) { o
 //	limits.Get().Rate
 //
 // It starts with the version of the server, or else with the last known version, or else with
-// initial. If no server answers, this takes as long as the Timeout of the client. A version is
+// initial. If no server responds, this takes as long as the Timeout of the client. A version is
 // decoded as JSON, unless T is string. If that fails, the error is logged, and the previous version
 // remains.
 func Follow[T any](ctx context.Context, c *Client, key string, initial T, options ...SettingsOption) *Settings[T] {
@@ -67,8 +67,8 @@ func Follow[T any](ctx context.Context, c *Client, key string, initial T, option
 	defer cancel()
 	var reply struct{ Version configVersion }
 	if err := c.Read(starting, "configs:get", Fields{"key": key}, &reply); err == nil {
-		s.take(reply.Version)
-	} else if !errors.Is(err, ErrNotFound) || s.version.Version > 0 { // otherwise nothing was published yet
+		s.apply(reply.Version)
+	} else if !errors.Is(err, ErrNotFound) || s.version.Version > 0 { // a key that was never published needs no warning
 		c.log.Warn("tenure: starting without the settings of the server", "key", key,
 			"version", s.version.Version, "error", err)
 	}
@@ -90,7 +90,7 @@ func (s *Settings[T]) Changed() <-chan struct{} {
 	return s.changed
 }
 
-func (s *Settings[T]) take(version configVersion) {
+func (s *Settings[T]) apply(version configVersion) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if version.Revision == s.version.Revision && version.Version == s.version.Version {
@@ -119,9 +119,9 @@ func decode[T any](version configVersion) (value T, err error) {
 	return value, json.Unmarshal([]byte(content), &value)
 }
 
-// follow keeps a stream open, at one member after the other.
+// follow keeps a watch stream open, and moves to the next member when the stream fails.
 func (s *Settings[T]) follow(ctx context.Context) {
-	resume, at := "", int(s.client.answered.Load())
+	resume, at := "", int(s.client.current.Load())
 	for ctx.Err() == nil {
 		if err := s.listen(ctx, at, &resume); err != nil {
 			at++
@@ -147,16 +147,16 @@ func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error 
 	if err != nil {
 		return err
 	}
-	answer, err := client.open(ctx, client.waits, endpoint, "configs:watch", body)
+	response, err := client.open(ctx, client.waits, endpoint, "configs:watch", body)
 	if err != nil {
 		return err
 	}
-	defer answer.Body.Close()
-	if answer.StatusCode != 200 {
-		*resume = "" // its revision may have been deleted
-		return fmt.Errorf("%s: %s", endpoint, answer.Status)
+	defer response.Body.Close()
+	if response.StatusCode != 200 {
+		*resume = "" // the revision to resume from may have been compacted
+		return fmt.Errorf("%s: %s", endpoint, response.Status)
 	}
-	lines := json.NewDecoder(answer.Body)
+	lines := json.NewDecoder(response.Body)
 	for {
 		var line struct {
 			Result *struct {
@@ -177,7 +177,7 @@ func (s *Settings[T]) listen(ctx context.Context, at int, resume *string) error 
 		silence.Reset(silenceMax)
 		// If the key is deleted, the program keeps its settings.
 		if line.Result.Type == "GIVEN" {
-			s.take(line.Result.Version)
+			s.apply(line.Result.Version)
 		}
 		if line.Result.Resume != "" {
 			*resume = line.Result.Resume

@@ -16,10 +16,11 @@ import (
 // address is where the server of all tests listens.
 var address string
 
-// nowhere refuses connections.
+// nowhere is an address that refuses connections.
 var nowhere = member.Reserve()
 
-// renewedTTL is for what must be renewed in a test, even on a busy machine.
+// renewedTTL is the TTL for leases that a test expects to be renewed. It is long enough for a busy
+// machine.
 const renewedTTL = 9 * time.Second
 
 func TestMain(m *testing.M) {
@@ -34,7 +35,7 @@ func TestMain(m *testing.M) {
 	os.Exit(code)
 }
 
-// connect returns a client whose time limits only end a test that hangs.
+// connect returns a client whose timeouts are only reached by a test that hangs.
 func connect(t *testing.T, endpoints ...string) *Client {
 	t.Helper()
 	if len(endpoints) == 0 {
@@ -42,7 +43,7 @@ func connect(t *testing.T, endpoints ...string) *Client {
 	}
 	client, err := New(Options{Endpoints: endpoints, Timeout: member.Timeout})
 	check(t, err)
-	client.partingTime = member.Timeout
+	client.releaseTimeout = member.Timeout
 	t.Cleanup(client.Close)
 	return client
 }
@@ -72,7 +73,7 @@ func (d deadline) Err() error {
 	return nil
 }
 
-// outlast returns when a session that begins now, and is not renewed, has expired.
+// outlast waits for one TTL on the server's clock, by letting a new session expire.
 func outlast(t *testing.T, client *Client, ttl time.Duration) {
 	t.Helper()
 	var canary sessionCreated
@@ -122,22 +123,22 @@ func wants(t *testing.T, err, target error) {
 }
 
 // eventually waits until a condition holds. A busy machine may need a while.
-func eventually(t *testing.T, what string, happened func() bool) {
+func eventually(t *testing.T, description string, happened func() bool) {
 	t.Helper()
 	for end := time.Now().Add(member.Timeout); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
 		if happened() {
 			return
 		}
 	}
-	t.Fatalf("not in %v: %s", member.Timeout, what)
+	t.Fatalf("not in %v: %s", member.Timeout, description)
 }
 
-// proxy forwards connections to the server, and can lose answers.
+// proxy forwards connections to the server, and can lose responses.
 type proxy struct {
 	net.Listener
 	mu       sync.Mutex
-	lose     int  // the number of answers to lose, with their connections
-	isSilent bool // it forwards requests, but no responses
+	lose     int  // the number of responses to drop, closing their connections
+	isSilent bool // forward requests, but drop responses
 }
 
 func startProxy(t *testing.T) *proxy {

@@ -10,7 +10,7 @@
 // You can rely on this:
 //   - A change happens at most once, even if it is sent several times, because all tries have one
 //     id.
-//   - If a change was sent but not answered, it returns [ErrUnknown].
+//   - If a change was sent but got no response, the call returns [ErrUnknown].
 //   - The client considers a lock lost before another process can get it. Check reads the clock, so
 //     a process that was frozen detects the loss at once.
 //   - Release works even after its context has ended.
@@ -62,14 +62,15 @@ type Options struct {
 // Client is a client of one cluster. Goroutines can share it.
 type Client struct {
 	endpoints []string
-	answered  atomic.Int64  // index of the endpoint that answered last
-	cluster   atomic.Uint64 // the only one whose responses are accepted; 0: not yet known
+	current   atomic.Int64  // index of the endpoint that responded last
+	cluster   atomic.Uint64 // id of the only cluster whose responses are accepted; 0 until known
 	login     string
 	namespace string
 	timeout   time.Duration
 	log       *slog.Logger
 
-	// For tenuretest: the program has given no endpoints, and perhaps a namespace.
+	// For tenuretest: whether the program left Endpoints empty, and the namespace that it set, if
+	// any.
 	isDefault      bool
 	givenNamespace string
 
@@ -77,9 +78,9 @@ type Client struct {
 	calls, waits, renewals *http.Transport
 	batchers               map[string]*batcher // by endpoint
 
-	changeIDs, waitIDs numbers
-	waitTry            time.Duration // how long one try of a call that waits may take
-	partingTime        time.Duration // the constant, except in tests
+	changeIDs, waitIDs idAllocator
+	waitTry            time.Duration // timeout of one try of a call that waits in a queue
+	releaseTimeout     time.Duration // equal to the constant, except in tests
 }
 
 // New creates a client. It connects when it is first used.
@@ -97,13 +98,13 @@ func New(options Options) (*Client, error) {
 		timeout:   options.Timeout,
 		log:       options.Logger,
 		calls:     transport(config, connectionsMax),
-		waits:     transport(config, 0), // unlimited: each wait is a goroutine of the caller
+		waits:     transport(config, 0), // unlimited: the caller's goroutines bound the number of waits
 		renewals:  transport(config, 0),
-		changeIDs: numbers{max: openMax},
-		waitIDs:   numbers{max: waitsMax},
+		changeIDs: idAllocator{max: openMax},
+		waitIDs:   idAllocator{max: waitsMax},
 		waitTry:   10 * time.Second,
 
-		partingTime:    partingTime,
+		releaseTimeout: releaseTimeout,
 		isDefault:      len(given.Endpoints) == 0,
 		givenNamespace: given.Namespace,
 	}
@@ -156,8 +157,8 @@ func (c *Client) Close() {
 	}
 }
 
-// redirect returns the client that sends a call, and the body of the call. These are the given
-// ones, except while a test has a server of package tenuretest.
+// redirect returns the client and the body to use for a call: normally c and body. While a
+// tenuretest server runs, default clients are redirected to that server.
 func (c *Client) redirect(call string, body Fields) (*Client, Fields, error) {
 	target := devserver.Default.Load()
 	if target == nil || !c.isDefault {
@@ -166,7 +167,7 @@ func (c *Client) redirect(call string, body Fields) (*Client, Fields, error) {
 	if target.Client == nil {
 		return nil, nil, invalid("parallel tests have no default server: use the Client or the Endpoint of tenuretest.Start")
 	}
-	if c.givenNamespace != "" && !isOfAll(call) {
+	if c.givenNamespace != "" && !isClusterWide(call) {
 		body = Fields{"namespace": c.givenNamespace}.with(body)
 	}
 	return target.Client.(*Client), body, nil
@@ -198,7 +199,8 @@ func fromEnvironment(o *Options) error {
 	return nil
 }
 
-// tlsConfig returns the given configuration, or that of the environment. nil means no TLS.
+// tlsConfig returns the given configuration, or else one built from the environment. nil means no
+// TLS.
 func tlsConfig(given *tls.Config) (*tls.Config, error) {
 	authorities, cert := os.Getenv("TENURE_CACERT"), os.Getenv("TENURE_CERT")
 	if given != nil || authorities == "" && cert == "" {

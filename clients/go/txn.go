@@ -45,7 +45,7 @@ func (t *Txn) Require(locks ...*Lock) *Txn {
 // Then adds changes.
 func (t *Txn) Then(all ...Op) *Txn { return t.add("then", list(all)) }
 
-// Else adds changes for the other case.
+// Else adds the changes that run if a condition does not hold.
 func (t *Txn) Else(all ...Op) *Txn { return t.add("otherwise", list(all)) }
 
 // Commit runs the transaction, and returns whether the conditions held.
@@ -55,7 +55,7 @@ func (t *Txn) Commit(ctx context.Context) (held bool, err error) {
 	}
 	var reply struct{ Succeeded bool }
 	err = t.client.Change(ctx, "txn:run", t.body, &reply)
-	return reply.Succeeded, named("commit", err)
+	return reply.Succeeded, withCallName("commit", err)
 }
 
 func (t *Txn) add(name string, more []Fields) *Txn {

@@ -17,8 +17,8 @@ import (
 const (
 	// receiveWait is how long one call waits for a job.
 	receiveWait = 10 * time.Second
-	// reasonMax is how much of an error the server stores. An error may contain the response of
-	// another service, and then the whole call could be too large.
+	// reasonMax is the number of bytes of an error message that the server stores. A message may
+	// contain another service's response, which could make the whole call too large.
 	reasonMax = 1024
 )
 
@@ -26,7 +26,7 @@ const (
 //
 //   - While the handler runs, no other worker gets the job.
 //   - When its context ends, Run takes no new jobs, and finishes the running ones.
-//   - The outcome of a job is sent again and again until a server answers.
+//   - The outcome of a job is sent repeatedly until a server responds.
 //   - Errors and panics of the handler are logged with the Logger of the client. So is an outage.
 //
 // If a worker dies, its job is delivered again, so a handler may run twice for one job. Use Once or
@@ -40,7 +40,7 @@ type Worker struct {
 	grace       time.Duration
 	onError     func(error, *Job)
 
-	isCutOff atomic.Bool // no server can be reached, and this was logged
+	isDisconnected atomic.Bool // no server is reachable, and the outage has been logged
 }
 
 // WorkerOption is a setting of a Worker.
@@ -69,7 +69,7 @@ func OnError(report func(err error, job *Job)) WorkerOption {
 // PanicError is a panic of a handler.
 type PanicError struct {
 	Value any    // the argument of panic
-	Stack string // of the goroutine that panicked
+	Stack string // stack trace of the goroutine that panicked
 	where string
 }
 
@@ -124,7 +124,7 @@ func (v verdict) Error() string {
 	return v.error.Error()
 }
 
-// errStopping ends the context of a job when the grace of its worker is over.
+// errStopping cancels a job's context when the worker's grace period is over.
 var errStopping = errors.New("tenure: the worker stops")
 
 // Run runs until ctx has ended and all handlers have returned. The context of a handler does not
@@ -137,7 +137,7 @@ func (w *Worker) Run(ctx context.Context) error {
 	}
 	ctx, stop := context.WithCancel(ctx)
 	defer stop()
-	over, end := context.WithCancelCause(context.WithoutCancel(ctx))
+	graceCtx, end := context.WithCancelCause(context.WithoutCancel(ctx))
 	defer end(nil)
 	defer context.AfterFunc(ctx, func() { time.AfterFunc(w.grace, func() { end(errStopping) }) })()
 
@@ -150,7 +150,7 @@ func (w *Worker) Run(ctx context.Context) error {
 		all.Add(1)
 		go func() {
 			defer all.Done()
-			if err := w.loop(ctx, over); err != nil {
+			if err := w.loop(ctx, graceCtx); err != nil {
 				once.Do(func() { failed = err })
 				stop()
 			}
@@ -160,21 +160,21 @@ func (w *Worker) Run(ctx context.Context) error {
 	return failed
 }
 
-func (w *Worker) loop(ctx, over context.Context) error {
-	receiver := fmt.Sprintf("%x", draw())
+func (w *Worker) loop(ctx, graceCtx context.Context) error {
+	receiver := fmt.Sprintf("%x", randomID())
 	failures := 0
 	for ctx.Err() == nil {
 		jobs, err := w.receive(ctx, receiver)
-		if neverPasses(err) {
+		if isPermanent(err) {
 			return err
 		}
 		if err == nil {
 			failures = 0
-			if w.isCutOff.CompareAndSwap(true, false) {
+			if w.isDisconnected.CompareAndSwap(true, false) {
 				w.client.log.Info("tenure: the worker can receive jobs again", "queue", w.queue)
 			}
-		} else if failures++; failures%len(w.client.endpoints) == 0 && ctx.Err() == nil { // all were tried
-			if w.isCutOff.CompareAndSwap(false, true) {
+		} else if failures++; failures%len(w.client.endpoints) == 0 && ctx.Err() == nil { // every endpoint has failed
+			if w.isDisconnected.CompareAndSwap(false, true) {
 				w.client.log.Warn("tenure: the worker cannot receive jobs from any server, and keeps trying",
 					"queue", w.queue, "error", err)
 			}
@@ -185,16 +185,16 @@ func (w *Worker) loop(ctx, over context.Context) error {
 		}
 		for _, job := range jobs {
 			if ctx.Err() != nil {
-				w.settle(ctx, job, errStopping)
+				w.sendOutcome(ctx, job, errStopping)
 				continue
 			}
-			w.attend(ctx, over, job)
+			w.process(ctx, graceCtx, job)
 		}
 	}
 	return nil
 }
 
-func neverPasses(err error) bool {
+func isPermanent(err error) bool {
 	for _, code := range []Code{ErrInvalid, ErrDenied, ErrUnauthenticated, ErrNotFound, ErrTooLarge} {
 		if errors.Is(err, code) {
 			return true
@@ -203,54 +203,54 @@ func neverPasses(err error) bool {
 	return false
 }
 
-// parting limits the calls of a worker that is stopping. A job that it cannot return stays leased
-// for its visibility, so a longer timeout of the client extends the limit.
-func (w *Worker) parting(ctx context.Context) (context.Context, context.CancelFunc) {
-	return w.client.partingAfter(ctx, max(w.client.partingTime, w.client.timeout/10))
+// releaseContext limits the calls of a worker that is stopping. A job that the worker cannot return
+// stays leased until its visibility timeout, so a longer client timeout extends the limit.
+func (w *Worker) releaseContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	return w.client.releaseContextAfter(ctx, max(w.client.releaseTimeout, w.client.timeout/10))
 }
 
 // receive waits for a job. When ctx ends, it ends the wait, but still returns a job that was being
 // delivered: no other worker would get it before its visibility ends.
 func (w *Worker) receive(ctx context.Context, receiver string) ([]*Job, error) {
-	type answer struct {
+	type received struct {
 		jobs []*Job
 		err  error
 	}
 	waiting, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	defer cancel()
-	answers := make(chan answer, 1)
+	results := make(chan received, 1)
 	go func() {
-		jobs, err := w.ask(waiting, receiver)
-		answers <- answer{jobs, err}
+		jobs, err := w.receiveOnce(waiting, receiver)
+		results <- received{jobs, err}
 	}()
 	select {
-	case got := <-answers:
+	case got := <-results:
 		return got.jobs, got.err
 	case <-ctx.Done():
 	}
-	settling, done := w.parting(ctx)
+	stopping, done := w.releaseContext(ctx)
 	defer done()
-	for settling.Err() == nil {
-		w.client.Change(settling, "queues:leave", Fields{"receiver": receiver}, nil)
+	for stopping.Err() == nil {
+		w.client.Change(stopping, "queues:leave", Fields{"receiver": receiver}, nil)
 		select {
-		case got := <-answers:
+		case got := <-results:
 			return got.jobs, got.err
-		case <-settling.Done():
-		case <-time.After(pauseMax): // the wait may have begun after this call to end it
+		case <-stopping.Done():
+		case <-time.After(pauseMax): // repeat: the wait may have started after this cancellation
 		}
 	}
-	cancel() // the wait ends with its connection
-	got := <-answers
+	cancel() // closing the connection ends the wait
+	got := <-results
 	return got.jobs, got.err
 }
 
-// ask makes one call to receive jobs. It has no request id, so the wait ends with its connection,
-// and a process that was killed gets no job. If the response is lost, the next call of the same
-// receiver replaces this one.
-func (w *Worker) ask(ctx context.Context, receiver string) ([]*Job, error) {
+// receiveOnce makes one call to receive jobs. The call has no request id, so the wait ends with its
+// connection, and a killed process gets no job. If the response is lost, the receiver's next call
+// replaces this one.
+func (w *Worker) receiveOnce(ctx context.Context, receiver string) ([]*Job, error) {
 	body := Fields{"queues": []string{w.queue}, "receiver": receiver, "worker": processName(),
 		"wait_ms": receiveWait.Milliseconds()}
-	if w.isCutOff.Load() { // an immediate reply shows that the outage is over
+	if w.isDisconnected.Load() { // an immediate reply shows that the outage is over
 		delete(body, "wait_ms")
 	}
 	if w.visibility > 0 {
@@ -271,21 +271,21 @@ func (w *Worker) ask(ctx context.Context, receiver string) ([]*Job, error) {
 	return reply.Jobs, nil
 }
 
-// attend runs the handler, and extends the delivery until the outcome is stored.
-func (w *Worker) attend(ctx, over context.Context, job *Job) {
-	working, stop := context.WithCancelCause(over)
+// process runs the handler, and extends the job's visibility until the outcome is stored.
+func (w *Worker) process(ctx, graceCtx context.Context, job *Job) {
+	working, stop := context.WithCancelCause(graceCtx)
 	defer stop(nil)
-	beating, settled := context.WithCancel(context.WithoutCancel(over))
+	beating, settled := context.WithCancel(context.WithoutCancel(graceCtx))
 	defer settled()
-	go job.beat(beating, stop)
+	go job.heartbeat(beating, stop)
 
 	err := recovering(func() error { return w.handle(working, job) })
 	isInterrupted := working.Err() != nil && (errors.Is(err, context.Canceled) || errors.Is(err, context.Cause(working)))
 	if err != nil && !errors.Is(err, ErrNotNow) && !isInterrupted {
 		w.report(err, job)
 	}
-	// A decision of the handler counts even if the worker is stopping. The server checks by the
-	// token whether another worker has the job.
+	// Report the handler's explicit decision even if the worker is stopping. The server uses the
+	// token to check whether another worker has the job.
 	var decided verdict
 	isVerdict := errors.As(err, &decided) || errors.Is(err, ErrNotNow)
 	if stopped := context.Cause(working); err != nil && stopped != nil && !isVerdict {
@@ -296,7 +296,7 @@ func (w *Worker) attend(ctx, over context.Context, job *Job) {
 		}
 		err = stopped
 	}
-	w.settle(ctx, job, err)
+	w.sendOutcome(ctx, job, err)
 }
 
 // report logs an error of the handler, and passes it to the hook.
@@ -318,8 +318,9 @@ func (w *Worker) report(err error, job *Job) {
 	}
 }
 
-// recovering returns a panic as an error, so that it does not end the other jobs. The function has
-// its own goroutine, because it may end that with runtime.Goexit, as tests do.
+// recovering runs a function and returns its panic as an error, so that other jobs are not
+// affected. The function runs in its own goroutine, because it may call runtime.Goexit, as tests
+// do.
 func recovering(run func() error) error {
 	ended := make(chan error)
 	go func() {
@@ -349,9 +350,9 @@ func panicLocation() string {
 	return ""
 }
 
-// settle sends the outcome of a job until a server answers. When the worker is stopping, it tries
-// this only briefly.
-func (w *Worker) settle(ctx context.Context, job *Job, err error) {
+// sendOutcome retries sending a job's outcome until a server responds. If the worker is stopping,
+// it tries only briefly.
+func (w *Worker) sendOutcome(ctx context.Context, job *Job, err error) {
 	call, body := "queues:nack", Fields{"id": job.ID, "token": job.Token}
 	var how verdict
 	switch {
@@ -370,10 +371,10 @@ func (w *Worker) settle(ctx context.Context, job *Job, err error) {
 			}
 		}
 	}
-	err = untilAnswered(ctx, func() error {
-		parting, cancel := w.parting(ctx)
+	err = retryUntilResponse(ctx, func() error {
+		releasing, cancel := w.releaseContext(ctx)
 		defer cancel()
-		return w.client.Change(parting, call, body, nil)
+		return w.client.Change(releasing, call, body, nil)
 	})
 	if err != nil {
 		w.client.log.Warn("tenure: could not store the outcome of a job, which may run again",
@@ -384,17 +385,17 @@ func (w *Worker) settle(ctx context.Context, job *Job, err error) {
 // Job is a job that was delivered to this process.
 type Job struct {
 	ID          string
-	Token       uint64 // larger than that of every earlier delivery
+	Token       uint64 // fencing token, larger than that of every earlier delivery
 	Queue       string
 	Payload     []byte
-	Attempt     int // 1 for the first
+	Attempt     int // 1 for the first attempt
 	MaxAttempts int
 	LastError   string // the error of the previous attempt
 	Headers     map[string]string
 
 	client     *Client
 	mu         sync.Mutex
-	began      time.Duration // when the last successful heartbeat was sent, by bootTime
+	began      time.Duration // when the last successful heartbeat was sent, as a bootTime value
 	visibility time.Duration
 }
 
@@ -432,8 +433,8 @@ func (j *Job) Check() error {
 	return fmt.Errorf("tenure: %w: job %s was not extended in time", ErrLost, j.ID)
 }
 
-// beat extends the delivery, and stops the handler if the job is lost or cancelled.
-func (j *Job) beat(ctx context.Context, stop context.CancelCauseFunc) {
+// heartbeat extends the job's visibility, and stops the handler if the job is lost or cancelled.
+func (j *Job) heartbeat(ctx context.Context, stop context.CancelCauseFunc) {
 	j.mu.Lock()
 	third := j.visibility / 3
 	j.mu.Unlock()
@@ -452,8 +453,8 @@ func (j *Job) beat(ctx context.Context, stop context.CancelCauseFunc) {
 			CancelRequested bool  `json:"cancel_requested"`
 		}
 		sent := bootTime()
-		ask := Fields{"id": j.ID, "token": j.Token}
-		err := j.client.once(ctx, third/2, j.client.renewals, "queues:heartbeat", ask, &reply)
+		body := Fields{"id": j.ID, "token": j.Token}
+		err := j.client.once(ctx, third/2, j.client.renewals, "queues:heartbeat", body, &reply)
 		if errors.Is(err, ErrFenced) {
 			stop(fmt.Errorf("tenure: %w: %w", ErrLost, err))
 			return

@@ -58,13 +58,13 @@ func TestAJobThatEndsAfterTheWorkerWasStoppedIsDone(t *testing.T) {
 		runs.Add(1)
 		running <- true
 		<-finishing.Done()
-		return ctx.Err() // it has not ended with the context of Run
+		return ctx.Err() // the handler's context outlives the context of Run
 	}, Visibility(renewedTTL), Grace(time.Hour)))
 	id, err := client.Enqueue(t.Context(), "stopped", []byte("a"))
 	check(t, err)
 	<-running
 	cancel()
-	outlast(t, client, renewedTTL) // longer than the job is kept without a heartbeat
+	outlast(t, client, renewedTTL) // longer than the job stays invisible without a heartbeat
 	finish()
 	stop()
 	if state, _ := job(t, client, id); state != "done" || runs.Load() != 1 {
@@ -72,7 +72,7 @@ func TestAJobThatEndsAfterTheWorkerWasStoppedIsDone(t *testing.T) {
 	}
 }
 
-func TestAVerdictCountsThoughTheWorkerStops(t *testing.T) {
+func TestAHandlerDecisionAppliesEvenIfTheWorkerStops(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	blocked := errors.New("the card is blocked")
@@ -96,7 +96,7 @@ func TestAWorkerThatStopsWhileItReceivesTakesNoJob(t *testing.T) {
 	t.Parallel()
 	client := connect(t)
 	check(t, client.Change(t.Context(), "queues:configure", Fields{"queue": "leaving"}, nil))
-	for range 5 { // the job comes at another moment each time
+	for range 5 { // repeat, so that the job arrives at different moments
 		ctx, cancel := context.WithCancel(t.Context())
 		stop := startedUnder(ctx, t, client.Worker("leaving", func(context.Context, *Job) error {
 			return errors.New("a worker that was stopped has run a job")
@@ -149,7 +149,7 @@ func TestWhatAHandlerReturnsDecidesAboutTheJob(t *testing.T) {
 		case "not now":
 			return ErrNotNow
 		case "lost lock":
-			return ErrLost // of a lock that the handler has taken: the job is still this worker's
+			return ErrLost // refers to a lock of the handler: the worker still owns the job
 		case "past":
 			return RetryIn(time.Until(time.Now().Add(-time.Hour)), errors.New("at noon"))
 		case "no reason":
@@ -197,15 +197,15 @@ func TestACancelledJobEndsTheContextOfItsHandler(t *testing.T) {
 	eventually(t, "it is cancelled", func() bool { state, _ := job(t, client, id); return state == "cancelled" })
 }
 
-func TestAWorkerThatWasFrozenKnowsThatItsJobIsGone(t *testing.T) {
+func TestAFrozenWorkerDetectsThatItsJobIsLost(t *testing.T) {
 	t.Parallel()
 	job := &Job{ID: "1-1", visibility: 30 * time.Second, began: bootTime()}
 	check(t, job.Check())
-	job.began -= 40 * time.Second // it has computed without a pause, and no heartbeat ran
+	job.began -= 40 * time.Second // as if the handler had blocked and no heartbeat had run
 	wants(t, job.Check(), ErrLost)
 }
 
-func TestAWorkerOfAWrongQueueSaysSo(t *testing.T) {
+func TestAWorkerWithAnInvalidQueueReturnsAnError(t *testing.T) {
 	t.Parallel()
 	nothing := func(context.Context, *Job) error { return nil }
 	wants(t, connect(t).Worker("", nothing).Run(t.Context()), ErrInvalid)
@@ -297,7 +297,7 @@ func TestAWorkerLogsAnOutageOnceAndItsEnd(t *testing.T) {
 	t.Parallel()
 	listener, err := net.Listen("tcp", "127.0.0.1:0")
 	check(t, err)
-	t.Cleanup(func() { listener.Close() }) // after the worker has stopped
+	t.Cleanup(func() { listener.Close() }) // runs after the worker has stopped
 	const concurrency = 2
 	var tries atomic.Int32
 	go func() {
@@ -346,7 +346,7 @@ func TestAJobThatSucceedsAfterItsVisibilityIsDone(t *testing.T) {
 	}
 }
 
-func TestTheKeyOfAJobIsRefusedIfItLooksLikeAMistake(t *testing.T) {
+func TestAMalformedJobKeyIsRefused(t *testing.T) {
 	t.Parallel()
 	for _, key := range []string{"", "welcome-<nil>", "welcome-0xc000012345"} {
 		if _, err := connect(t).Enqueue(t.Context(), t.Name(), nil, Unique(key)); !errors.Is(err, ErrInvalid) {

@@ -1,4 +1,4 @@
-"""Measures this client beside the Python client of Redis.
+"""Benchmarks this client against the Python client for Redis.
 
     pip install . redis
     python bench.py --tenure 127.0.0.1:2379 --redis 127.0.0.1:6379 --clients 16 --seconds 5
@@ -28,7 +28,7 @@ import tenure
 VALUE = "x" * 256
 RESULT = "done"
 TTL = 15
-# Tenure remembers a result for a day, too.
+# How long Redis keeps the result of `once`: one day.
 RETENTION = 24 * 3600
 
 Work = Callable[[str], Any]
@@ -71,7 +71,7 @@ def works(ours: Any, theirs: Any, is_async: bool) -> Dict[Tuple[str, str], Work]
 
 
 def in_threads(one: Work, keys: List[str], until: float) -> List[List[float]]:
-    """Returns for each caller when it began, and when each of its calls ended."""
+    """Returns, for each caller, its start time and the end time of each of its calls."""
 
     def repeat(key: str) -> List[float]:
         times = [time.perf_counter()]

@@ -17,7 +17,7 @@ import tenure
 Args = Dict[str, Any]
 
 client = tenure.Client()
-# The objects that calls have created, by the names from `as`.
+# The objects that calls have created, keyed by the name in each call's `as` field.
 made: Dict[str, Any] = {}
 
 
@@ -122,9 +122,9 @@ def idempotent(a: Args) -> Any:
     headers["X-Work"] = str(a.get("work_ms", 0) / 1000)
     if "key" in a:
         headers["Idempotency-Key"] = a["key"]
-    answer = shop().test_client().post("/pay", headers=headers, data=a["body"])
-    replayed = answer.headers.get("Idempotent-Replayed") == "true"
-    return {"status": answer.status_code, "body": answer.text, "replayed": replayed}
+    response = shop().test_client().post("/pay", headers=headers, data=a["body"])
+    replayed = response.headers.get("Idempotent-Replayed") == "true"
+    return {"status": response.status_code, "body": response.text, "replayed": replayed}
 
 
 def put_under(held: Any, a: Args) -> Any:
@@ -171,8 +171,8 @@ ON: Dict[str, Callable[[Any, Args], Any]] = {
 }
 
 
-def shown(result: Any) -> Any:
-    """The fields of a result that the suite gets."""
+def reported_fields(result: Any) -> Any:
+    """Returns the fields of a result that are reported to the suite."""
     if hasattr(result, "token"):
         return {"token": result.token, "id": str(getattr(result, "id", ""))}
     if isinstance(result, tenure.Settings):
@@ -189,7 +189,7 @@ def run(call: Args) -> Any:
             result = CALLS[call["call"]](args)
         else:
             return {"error": {"kind": "unsupported"}}
-    except tenure.Refused as error:
+    except tenure.RefusedError as error:
         facts = {"kind": "refused", "code": error.code, "facts": dict(error.facts)}
         return {"error": {**facts, "detail": error.detail}}
     except tenure.Failed as error:
@@ -199,14 +199,14 @@ def run(call: Args) -> Any:
         return {"error": {"kind": type(error).__name__.lower(), "detail": str(error)}}
     if "as" in call:
         made[call["as"]] = result
-    return {"ok": shown(result)}
+    return {"ok": reported_fields(result)}
 
 
-def answer(call: Args) -> None:
+def respond(call: Args) -> None:
     line = json.dumps({"id": call["id"], **run(call)})
     sys.stdout.write(line + "\n")
     sys.stdout.flush()
 
 
 for line in sys.stdin:
-    threading.Thread(target=answer, args=[json.loads(line)], daemon=True).start()
+    threading.Thread(target=respond, args=[json.loads(line)], daemon=True).start()

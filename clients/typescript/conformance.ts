@@ -27,16 +27,16 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
     const held = await client.lock(name, options);
     return [held, { token: held.token }];
   },
-  "lock.state": (_, held: tenure.Held) => ({ lost: held.isLost }),
-  "lock.release": (_, held: tenure.Held) => held.release(),
+  "lock.state": (_, held: tenure.LockGuard) => ({ lost: held.isLost }),
+  "lock.release": (_, held: tenure.LockGuard) => held.release(),
   "lock.put": put,
 
   leader: async ({ name, value, ttl_ms, wait_ms }) => {
     const held = await client.leader(name, { value, ttl: ms(ttl_ms), wait: ms(wait_ms) });
     return [held, { token: held.token }];
   },
-  "leader.state": (_, held: tenure.Held) => ({ lost: held.isLost }),
-  "leader.resign": (_, held: tenure.Held) => held.release(),
+  "leader.state": (_, held: tenure.LockGuard) => ({ lost: held.isLost }),
+  "leader.resign": (_, held: tenure.LockGuard) => held.release(),
   "leader.put": put,
 
   put: async ({ key, value, timeout_ms }) => ({ revision: await within(timeout_ms).put(key, value) }),
@@ -93,7 +93,7 @@ const calls: Record<string, (args: Args, on: any) => unknown> = {
   "reserve.release": (_, reservation: tenure.Reservation) => reservation.cancel(),
 };
 
-async function put({ key, value }: Args, held: tenure.Held): Promise<object> {
+async function put({ key, value }: Args, held: tenure.LockGuard): Promise<object> {
   return { revision: await client.put(key, value, { requireLock: held }) };
 }
 
@@ -113,9 +113,9 @@ async function pay({ key, caller, body, status, work_ms }: Args): Promise<object
   const { port } = shop.address() as AddressInfo;
   const headers = new Headers({ caller, status: String(status ?? 200), "work-ms": String(work_ms ?? 0) });
   if (key !== undefined) headers.set("idempotency-key", key);
-  const answer = await fetch(`http://127.0.0.1:${port}/pay`, { method: "POST", headers, body });
-  const replayed = answer.headers.get("idempotent-replayed") === "true";
-  return { status: answer.status, body: await answer.text(), replayed };
+  const result = await fetch(`http://127.0.0.1:${port}/pay`, { method: "POST", headers, body });
+  const replayed = result.headers.get("idempotent-replayed") === "true";
+  return { status: result.status, body: await result.text(), replayed };
 }
 
 function within(timeout: number | undefined): tenure.Client {
@@ -144,8 +144,8 @@ async function run(line: string): Promise<void> {
     made.set(as, outcome[0]);
     return { id, ok: outcome[1] };
   };
-  const answer = await outcomeOf().catch((error: unknown) => ({ id, error: problem(error) }));
-  process.stdout.write(`${JSON.stringify(answer)}\n`);
+  const result = await outcomeOf().catch((error: unknown) => ({ id, error: problem(error) }));
+  process.stdout.write(`${JSON.stringify(result)}\n`);
 }
 
 for await (const line of createInterface({ input: process.stdin })) void run(line);

@@ -28,10 +28,10 @@ func startPostgres(t *testing.T) (query func(string) string) {
 	t.Cleanup(func() { os.RemoveAll(directory) })
 	run := &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 	if os.Getuid() == 0 { // PostgreSQL refuses to run as root
-		who, err := user.Lookup("postgres")
+		account, err := user.Lookup("postgres")
 		check(t, err)
-		uid, _ := strconv.Atoi(who.Uid)
-		gid, _ := strconv.Atoi(who.Gid)
+		uid, _ := strconv.Atoi(account.Uid)
+		gid, _ := strconv.Atoi(account.Gid)
 		check(t, os.Chown(directory, uid, gid))
 		run.Credential = &syscall.Credential{Uid: uint32(uid), Gid: uint32(gid)}
 	}
@@ -48,17 +48,17 @@ func startPostgres(t *testing.T) (query func(string) string) {
 	server := start("postgres", "-D", "data", "-p", port, "-k", "", "-h", "127.0.0.1", "-F")
 	check(t, server.Start())
 	t.Cleanup(func() {
-		server.Process.Signal(syscall.SIGINT) // ends connections, too
+		server.Process.Signal(syscall.SIGINT) // SIGINT also closes open connections
 		server.Wait()
 	})
 	url := "postgres://postgres@127.0.0.1:" + port + "/postgres"
-	os.Setenv("DATABASE_URL", url) // only one recipe reads it
+	os.Setenv("DATABASE_URL", url) // only one recipe reads this variable
 	psql := func(sql string) ([]byte, error) {
 		command := exec.Command(filepath.Join(programs, "psql"), "-qAt", "-v", "ON_ERROR_STOP=1", url)
 		command.Stdin = strings.NewReader(sql)
 		return command.CombinedOutput()
 	}
-	eventually(t, "PostgreSQL answers", func() bool { _, err := psql("select 1"); return err == nil })
+	eventually(t, "PostgreSQL responds", func() bool { _, err := psql("select 1"); return err == nil })
 	query = func(sql string) string {
 		t.Helper()
 		text, err := psql(sql)
@@ -85,13 +85,13 @@ func TestCronOncePostgres(t *testing.T) {
 	sales := filepath.Join(directory, "sales.log")
 	check(t, os.WriteFile(sales, []byte("a book\n"), 0o644))
 
-	first := startHeld(t, directory, "cron-once-postgres", "monday")
+	first := startPaused(t, directory, "cron-once-postgres", "monday")
 	begun(t, directory, "counts.log")
 	check(t, first.Process.Signal(syscall.SIGSTOP))
 	check(t, os.WriteFile(sales, []byte("a book\na pen\n"), 0o644))
-	second := startHeld(t, directory, "cron-once-postgres", "monday")
+	second := startPaused(t, directory, "cron-once-postgres", "monday")
 	eventually(t, "the second one counts", func() bool { return len(lines(directory, "counts.log")) == 2 })
-	check(t, first.Process.Signal(syscall.SIGCONT)) // it wakes up before the second one has written
+	check(t, first.Process.Signal(syscall.SIGCONT)) // the first machine resumes before the second has written
 	first.release()
 	first.end(t)
 	second.release()

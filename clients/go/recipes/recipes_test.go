@@ -58,7 +58,7 @@ func prepared(m *testing.M) (int, error) {
 	return m.Run(), nil
 }
 
-// program is a running recipe. Several can share a directory.
+// program is a running recipe. Several programs can share a directory.
 type program struct {
 	*exec.Cmd
 	mu    sync.Mutex
@@ -81,15 +81,16 @@ func (p *program) says() string {
 
 func start(t *testing.T, directory, recipe string, args ...string) *program {
 	t.Helper()
-	p := startHeld(t, directory, recipe, args...)
+	p := startPaused(t, directory, recipe, args...)
 	p.release()
 	return p
 }
 
 func (p *program) release() { p.input.Close() }
 
-// startHeld starts a recipe that stays in its first call of package world until release.
-func startHeld(t *testing.T, directory, recipe string, args ...string) *program {
+// startPaused starts a recipe that blocks in its first call to package world until release is
+// called.
+func startPaused(t *testing.T, directory, recipe string, args ...string) *program {
 	t.Helper()
 	p := &program{Cmd: exec.Command(filepath.Join(binaries, recipe), args...), ended: make(chan error, 1)}
 	p.Dir, p.Stdout, p.Stderr = directory, p, p
@@ -129,17 +130,17 @@ func check(t *testing.T, err error) {
 	}
 }
 
-func eventually(t *testing.T, what string, happened func() bool) {
+func eventually(t *testing.T, description string, happened func() bool) {
 	t.Helper()
 	for end := time.Now().Add(member.Timeout); time.Now().Before(end); time.Sleep(20 * time.Millisecond) {
 		if happened() {
 			return
 		}
 	}
-	t.Fatalf("not in %v: %s", member.Timeout, what)
+	t.Fatalf("not in %v: %s", member.Timeout, description)
 }
 
-// lines are those of a file in a directory.
+// lines returns the lines of a file in a directory.
 func lines(directory, file string) []string {
 	text, _ := os.ReadFile(filepath.Join(directory, file))
 	return strings.Fields(strings.ReplaceAll(string(text), " ", "_"))
@@ -153,7 +154,7 @@ func begun(t *testing.T, directory, file string) {
 func TestChargeOnce(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
-	first := startHeld(t, directory, "charge-once", "43")
+	first := startPaused(t, directory, "charge-once", "43")
 	begun(t, directory, "charges.log")
 	first.kill(t)
 	for range 2 {
@@ -174,15 +175,15 @@ func TestChargeOnceHTTP(t *testing.T) {
 		check(t, err)
 		ask.Header.Set("X-User", "ann")
 		ask.Header.Set("Idempotency-Key", "8f14e45f")
-		answer, err := http.DefaultClient.Do(ask)
+		response, err := http.DefaultClient.Do(ask)
 		if err != nil {
 			return ""
 		}
-		defer answer.Body.Close()
-		text, _ := io.ReadAll(answer.Body)
+		defer response.Body.Close()
+		text, _ := io.ReadAll(response.Body)
 		return string(text)
 	}
-	first := startHeld(t, directory, "charge-once-http", address)
+	first := startPaused(t, directory, "charge-once-http", address)
 	go func() {
 		for pay() == "" && len(lines(directory, "charges.log")) == 0 {
 			time.Sleep(20 * time.Millisecond)
@@ -200,13 +201,13 @@ func TestChargeOnceHTTP(t *testing.T) {
 func TestCronOnce(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
-	first := startHeld(t, directory, "cron-once", "monday")
+	first := startPaused(t, directory, "cron-once", "monday")
 	begun(t, directory, "reports.log")
 	first.kill(t)
 	second, third := start(t, directory, "cron-once", "monday"), start(t, directory, "cron-once", "monday")
 	second.end(t)
 	third.end(t)
-	if reports := lines(directory, "reports.log"); len(reports) != 2 { // one was interrupted
+	if reports := lines(directory, "reports.log"); len(reports) != 2 { // the first report was interrupted
 		t.Fatal(reports)
 	}
 }
@@ -214,7 +215,7 @@ func TestCronOnce(t *testing.T) {
 func TestWorkerPool(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
-	first := startHeld(t, directory, "worker-pool")
+	first := startPaused(t, directory, "worker-pool")
 	id, err := client.Enqueue(t.Context(), "mails", []byte("ada@example.org"))
 	check(t, err)
 	begun(t, directory, "mails.log")
@@ -236,7 +237,7 @@ func TestWorkerPool(t *testing.T) {
 func TestWelcomeOnce(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
-	first := startHeld(t, directory, "welcome-once")
+	first := startPaused(t, directory, "welcome-once")
 	_, err := client.Enqueue(t.Context(), "customers", []byte("ada"))
 	check(t, err)
 	begun(t, directory, "edits.log")
@@ -273,7 +274,7 @@ func TestOneLeader(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	leads := func(name string) func() bool {
-		return func() bool { value, _, _ := client.WhoLeads(t.Context(), "scheduler"); return value == name }
+		return func() bool { value, _, _ := client.GetLeader(t.Context(), "scheduler"); return value == name }
 	}
 	ann := start(t, directory, "one-leader", "ann")
 	eventually(t, "ann leads", leads("ann"))
@@ -302,7 +303,7 @@ func TestLeadSafely(t *testing.T) {
 	eventually(t, "bob leads", address("bob:5432"))
 	check(t, ann.Process.Signal(syscall.SIGCONT))
 	ann.end(t)
-	// If she was frozen in the middle of a call, that call is fenced, or its time is over.
+	// If Ann's process was frozen in the middle of a call, that call is fenced or times out.
 	if !address("bob:5432")() || !regexp.MustCompile("lost|FENCED|deadline exceeded").MatchString(ann.says()) {
 		t.Fatal(ann.says())
 	}
@@ -312,9 +313,9 @@ func TestLastSeat(t *testing.T) {
 	t.Parallel()
 	directory := t.TempDir()
 	check(t, client.CreatePool(t.Context(), "concert", 1))
-	first := startHeld(t, directory, "last-seat", "ann")
+	first := startPaused(t, directory, "last-seat", "ann")
 	begun(t, directory, "payments.log")
-	first.kill(t) // her seat goes back
+	first.kill(t) // the reserved seat returns to the pool
 	eventually(t, "the seat is free", func() bool {
 		seat, err := client.Reserve(context.Background(), "concert", 1)
 		return err == nil && seat.Release(context.Background()) == nil
@@ -338,7 +339,7 @@ func TestWikiPage(t *testing.T) {
 	directory := t.TempDir()
 	_, err := client.Put(t.Context(), "wiki/home", "Welcome.")
 	check(t, err)
-	ann := startHeld(t, directory, "wiki-page", "Ann")
+	ann := startPaused(t, directory, "wiki-page", "Ann")
 	begun(t, directory, "edits.log")
 	bob := start(t, directory, "wiki-page", "Bob")
 	bob.end(t)
@@ -376,7 +377,7 @@ func TestTheCookbookHasThePrograms(t *testing.T) {
 	}
 }
 
-// A new user has an empty directory, and follows the first steps in the README of the client.
+// This test follows the first steps of the client's README in an empty directory, like a new user.
 func TestTheFirstMinute(t *testing.T) {
 	t.Parallel()
 	readme, err := os.ReadFile("../README.md")

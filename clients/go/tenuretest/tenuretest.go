@@ -63,7 +63,8 @@ func Start(t testing.TB) *Server {
 	return s
 }
 
-// isParallel relies on Setenv, which panics in parallel tests, and forbids a later t.Parallel.
+// isParallel reports whether t is a parallel test. It relies on Setenv, which panics in parallel
+// tests and forbids a later t.Parallel.
 func isParallel(t testing.TB) (is bool) {
 	defer func() { is = recover() != nil }()
 	t.Setenv("TENURETEST", "1")
@@ -72,14 +73,15 @@ func isParallel(t testing.TB) (is bool) {
 
 var running registry
 
-// registry has the running servers. The newest one is the default.
+// registry lists the running servers. The newest server is the default.
 type registry struct {
 	mu      sync.Mutex
 	servers []*Server
 	saved   []string // the developer's settings
 }
 
-// update calls change without any settings in the environment, and then sets the new ones.
+// update clears the TENURE_* variables, calls change, and then sets the variables for the new
+// default server.
 func (r *registry) update(change func()) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -126,7 +128,7 @@ func (s *Server) ExpireAttempt(key tenure.Key) {
 		Records []record
 	}
 	ctx := context.Background()
-	// Only the server can match fields in another order.
+	// Ask the server for the canonical key, because the fields may be in another order.
 	if err := s.Client.Read(ctx, "idempotency:get", tenure.Fields{"key": text}, &found); !errors.Is(err, tenure.ErrNotFound) {
 		s.check(err)
 	}

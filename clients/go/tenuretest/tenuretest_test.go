@@ -14,7 +14,7 @@ import (
 	"tenure"
 )
 
-// early was created before any test, with the settings of the developer.
+// early is a client created before any test, with the developer's settings.
 var early *tenure.Client
 
 func TestMain(m *testing.M) {

@@ -7,7 +7,7 @@ app = flask.Flask(__name__)
 
 @app.post("/orders/<order>/charge")
 @tenure.idempotent(
-    caller=lambda request: request.headers["X-User"],  # the user, as your login has checked it
+    caller=lambda request: request.headers["X-User"],  # use your authenticated user here
     service="shop",
 )
 def charge_order(order: str) -> flask.Response:

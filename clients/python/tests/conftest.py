@@ -33,7 +33,7 @@ def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
 
 @pytest.fixture(autouse=True)
 def limits() -> Iterator[pytest.MonkeyPatch]:
-    """Makes the client patient, and ends a test that hangs."""
+    """Extends the client's time limits, and fails a test that hangs."""
     signal.signal(signal.SIGALRM, lambda *_: pytest.fail("the test hangs"))
     signal.alarm(int(3 * SOON))
     with pytest.MonkeyPatch.context() as patch:
@@ -117,7 +117,7 @@ class Programs:
             **os.environ,
             "TENURE_ENDPOINTS": address,
             "PYTHONPATH": path,
-            # It is noon there, so the date does not change during a test.
+            # Choose a time zone where it is noon, so the date does not change during a test.
             "TZ": f"TEST{time.gmtime().tm_hour - 12:+d}",
         }
         # With this variable, each program would compile all modules again.

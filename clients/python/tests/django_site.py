@@ -1,4 +1,5 @@
-"""The one Django site that a process can have, and browsers for WSGI and ASGI applications."""
+"""Helpers for the single Django site of a process, and test clients for WSGI and ASGI
+applications."""
 
 from __future__ import annotations
 
@@ -29,7 +30,7 @@ django.setup()
 
 urlpatterns: List[Any] = []
 
-# Takes the path, the body and the headers. The response is as it was sent, without decompression.
+# Sends a POST with a path, a body and headers. Returns the raw response, without decompression.
 Post = Callable[[str, bytes, Dict[str, str]], Response]
 
 

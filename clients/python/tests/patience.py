@@ -13,18 +13,18 @@ SOON = 60.0
 # A ttl that never expires during a test. Waiting for its end counts as hanging.
 LONG = 600.0
 
-# The client gives up on some things after a moment, which a busy machine would exceed by chance.
-# Each entry is a namespace, a name in it, and the value for tests.
+# The client has some short time limits, which a busy machine would exceed by chance. Each entry is
+# a namespace, a name in it, and the value for tests.
 LIMITS: List[Tuple[Dict[str, Any], str, float]] = [
     (_client.ClientBase.__init__.__kwdefaults__ or {}, "timeout", SOON),
-    (vars(_core), "EXIT_PATIENCE", SOON),
-    (vars(_core), "FORK_PATIENCE", SOON),
-    (vars(_core), "STOP_PATIENCE", SOON),
+    (vars(_core), "EXIT_TIMEOUT", SOON),
+    (vars(_core), "FORK_TIMEOUT", SOON),
+    (vars(_core), "STOP_TIMEOUT", SOON),
     (vars(_http), "CONNECT_TIMEOUT", SOON),
-    (vars(_queue), "REPORT_PATIENCE", SOON),
-    (vars(_queue), "STOP_PATIENCE", SOON),
-    (vars(_settings), "START_PATIENCE", SOON),
-    # So that renewals notice `skip` soon.
+    (vars(_queue), "REPORT_TIMEOUT", SOON),
+    (vars(_queue), "STOP_TIMEOUT", SOON),
+    (vars(_settings), "START_TIMEOUT", SOON),
+    # Check often, so that renewals notice soon when `skip` advances the clock.
     (vars(_core), "CHECK_EVERY", 0.05),
 ]
 
@@ -38,14 +38,14 @@ def skip(seconds: float) -> None:
     skipped += seconds
 
 
-def until(condition: Callable[[], Any], what: str = "it") -> Any:
+def until(condition: Callable[[], Any], description: str = "it") -> Any:
     """Waits until a condition is true, and returns its value."""
     end = time.monotonic() + SOON
     while True:
         found = condition()
         if found:
             return found
-        assert time.monotonic() < end, f"{what} did not happen within {SOON} s"
+        assert time.monotonic() < end, f"{description} did not happen within {SOON} s"
         time.sleep(0.02)
 
 
@@ -58,7 +58,7 @@ def renew(lease: _lease.Lease) -> None:
 
 
 def outlive(lease: _lease.Lease) -> None:
-    """Lets more than the ttl of a lease pass. Only renewals can keep it."""
+    """Lets more than the ttl of a lease pass. The lease survives only if it is renewed."""
     for _ in range(3):
         renew(lease)
     lease.check()

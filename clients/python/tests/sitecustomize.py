@@ -56,5 +56,5 @@ if ROLE != "dies":
         vars(tenure)[name] = lasting(
             vars(tenure)[name], "visibility" if name == "worker" else "ttl"
         )
-# A retry would wait for a service that a test has killed.
+# Do not wait: a retry would otherwise wait for a service that the test has killed.
 (tenure.Client.idempotent.__kwdefaults__ or {})["wait"] = 0

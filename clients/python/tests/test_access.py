@@ -15,7 +15,7 @@ import pytest
 import tenure
 from conftest import Server
 from patience import SOON, skip
-from tenure._steps import Ask, NoAnswer, Step
+from tenure._steps import ApiRequest, NoResponse, Step
 
 
 def hurried(endpoint: str) -> tenure.Client:
@@ -51,9 +51,13 @@ def test_a_client_with_a_certificate(tmp_path: Path) -> None:
                 large, small = await asyncio.gather(mine.get("large"), mine.get("a"))
                 assert large and small and (len(large.value), small.text) == (1_000_000, "b")
             async with tenure.AsyncClient(f"https://{address}") as stranger:
-                ask = Ask(f"https://{address}/v1/status", b"", SOON)
+                ask = ApiRequest(f"https://{address}/v1/status", b"", SOON)
                 reply = await stranger._core._async_http().send(ask)
-                assert isinstance(reply, NoAnswer) and not reply.sent and "certificate" in reply.why
+                assert (
+                    isinstance(reply, NoResponse)
+                    and not reply.sent
+                    and "certificate" in reply.reason
+                )
 
         asyncio.run(with_asyncio())
         with pytest.raises(tenure.Invalid, match="cacert"):
@@ -77,13 +81,13 @@ def test_a_user_with_a_password(own_server: Server) -> None:
         f"http://{own_server.address}/v1/access:login",
         {"content-type": "application/json"},
     )
-    with build_opener(ProxyHandler({})).open(Request(url, login, headers)) as answer:
-        token = json.load(answer)["token"]
+    with build_opener(ProxyHandler({})).open(Request(url, login, headers)) as response:
+        token = json.load(response)["token"]
     with tenure.Client(own_server.address, token=token) as again:
         assert again.get("a")
 
 
-def test_the_next_endpoint_is_asked_where_one_is_away(
+def test_the_next_endpoint_is_tried_if_one_is_down(
     server: Server, name: str, reserved: str
 ) -> None:
     with tenure.Client([reserved, server.address]) as client:
@@ -122,7 +126,7 @@ def test_a_connection_that_its_member_has_closed_is_not_used(own_server: Server)
     ],
 )
 def test_an_endpoint_has_a_host_and_a_port(endpoint: str) -> None:
-    """Without a port this would be port 80, where another server may answer."""
+    """Without a port, the client would use port 80, where another server may be listening."""
     with pytest.raises(tenure.Invalid, match="is not host:port"):
         tenure.Client(endpoint)
 
@@ -143,6 +147,6 @@ def test_a_server_of_another_kind_is_named() -> None:
         threading.Thread(target=other.serve_forever, daemon=True).start()
         address = f"127.0.0.1:{other.server_port}"
         with hurried(address) as client:
-            with pytest.raises(tenure.Unavailable, match=f"{address} answered HTTP 404"):
+            with pytest.raises(tenure.Unavailable, match=f"{address} responded with HTTP 404"):
                 client.get("a")
         other.shutdown()

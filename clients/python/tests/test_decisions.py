@@ -29,12 +29,12 @@ from tenure._core import Core, _Loop
 from tenure._errors import may_have_happened
 from tenure._keys import key_text
 from tenure._lease import Lease
-from tenure._requests import Numbers
-from tenure._steps import Answer, Ask, NoAnswer, Pause, Steps
+from tenure._requests import IdAllocator
+from tenure._steps import ApiRequest, ApiResponse, NoResponse, Pause, Steps
 
-LOST = NoAnswer("the connection broke", sent=True)
-REFUSED = NoAnswer("connection refused", sent=False)
-DONE = Answer(200, b'{"header": {}, "counter": {"value": "1"}}')
+LOST = NoResponse("the connection broke", sent=True)
+REFUSED = NoResponse("connection refused", sent=False)
+DONE = ApiResponse(200, b'{"header": {}, "counter": {"value": "1"}}')
 
 
 class Clock:
@@ -52,15 +52,15 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 @pytest.fixture
 def core() -> Iterator[Core]:
     with tenure.Client("10.0.0.1:1,10.0.0.2:2", timeout=5) as client:
-        client._core.cluster = "1"  # Otherwise it would first choose a cluster.
+        client._core.cluster = "1"  # Skip choosing a cluster before the first call.
         yield client._core
 
 
 def play(
-    steps: Steps[Any], clock: Clock, answers: List[Union[Answer, NoAnswer]]
-) -> Union[List[Ask], tenure.Error]:
-    """Answers the tries, and repeats the last response. Returns the tries, or the error."""
-    tries: List[Ask] = []
+    steps: Steps[Any], clock: Clock, responses: List[Union[ApiResponse, NoResponse]]
+) -> Union[List[ApiRequest], tenure.Error]:
+    """Feeds `responses` to the tries, repeating the last one. Returns the tries, or the error."""
+    tries: List[ApiRequest] = []
     result: object = None
     try:
         while True:
@@ -68,9 +68,9 @@ def play(
             result = None
             if isinstance(step, Pause):
                 clock.now += step.seconds
-            elif isinstance(step, Ask):
+            elif isinstance(step, ApiRequest):
                 tries.append(step)
-                result = answers.pop(0) if len(answers) > 1 else answers[0]
+                result = responses.pop(0) if len(responses) > 1 else responses[0]
                 # A refused connection takes almost no time. A lost response takes the whole
                 # timeout.
                 clock.now += step.timeout if result is LOST else 0.001
@@ -84,7 +84,7 @@ def add(core: Core) -> Steps[Dict[str, Any]]:
     return core.change("/v1/counters:add", {"name": "a", "delta": 1})
 
 
-def test_a_lost_answer_is_asked_for_elsewhere_under_the_same_id(core: Core, clock: Clock) -> None:
+def test_a_lost_response_is_retried_elsewhere_with_the_same_id(core: Core, clock: Clock) -> None:
     tries = play(add(core), clock, [LOST, LOST, DONE])
     assert isinstance(tries, list)
     assert len({one.body for one in tries}) == 1
@@ -92,13 +92,13 @@ def test_a_lost_answer_is_asked_for_elsewhere_under_the_same_id(core: Core, cloc
     assert tries[0].url != tries[1].url
 
 
-def test_what_was_sent_and_never_answered_is_unknown(core: Core, clock: Clock) -> None:
+def test_a_sent_change_without_a_response_is_unknown(core: Core, clock: Clock) -> None:
     assert isinstance(play(add(core), clock, [LOST, REFUSED]), tenure.Unknown)
     assert clock.now < 1000 + core.timeout + 1
 
 
-def test_the_answer_of_somebody_else_is_none(core: Core, clock: Clock) -> None:
-    maintenance = Answer(200, b'{"status": "maintenance"}')
+def test_a_response_from_another_service_is_ignored(core: Core, clock: Clock) -> None:
+    maintenance = ApiResponse(200, b'{"status": "maintenance"}')
     assert len(play(add(core), clock, [maintenance, DONE])) == 2  # type: ignore[arg-type]
     assert isinstance(play(add(core), clock, [maintenance]), tenure.Unknown)
 
@@ -108,17 +108,17 @@ def test_what_was_never_sent_is_unavailable(core: Core, clock: Clock) -> None:
 
 
 def test_a_read_is_never_unknown(core: Core, clock: Clock) -> None:
-    steps = core.ask("/v1/kv:get", {"key": "a"})
+    steps = core.read("/v1/kv:get", {"key": "a"})
     assert isinstance(play(steps, clock, [LOST]), tenure.Unavailable)
 
 
-def of_cluster(id: str) -> Answer:
-    return Answer(200, json.dumps({"header": {"cluster_id": id}}).encode())
+def of_cluster(id: str) -> ApiResponse:
+    return ApiResponse(200, json.dumps({"header": {"cluster_id": id}}).encode())
 
 
 def test_nothing_is_taken_from_another_cluster(core: Core, clock: Clock) -> None:
     gone = json.dumps({"code": "SESSION_EXPIRED", "header": {"cluster_id": "2"}}).encode()
-    tried = play(add(core), clock, [of_cluster("2"), Answer(410, gone), of_cluster("1")])
+    tried = play(add(core), clock, [of_cluster("2"), ApiResponse(410, gone), of_cluster("1")])
     assert isinstance(tried, list) and len(tried) == 3
     error = play(add(core), clock, [of_cluster("2"), REFUSED])
     assert isinstance(error, tenure.Unavailable) and "another cluster (2, not 1)" in str(error)
@@ -145,17 +145,17 @@ def test_a_new_client_does_not_guess_between_two_clusters(core: Core, clock: Clo
     assert isinstance(error, tenure.Unavailable) and "serve clusters 1, 2" in str(error)
 
 
-def test_an_answer_is_final(core: Core, clock: Clock) -> None:
+def test_a_response_is_final(core: Core, clock: Clock) -> None:
     problem = {"code": "HELD", "facts": {"holder": "ann", "token": "7"}, "detail": "it is held"}
-    held = play(add(core), clock, [Answer(409, json.dumps(problem).encode()), DONE])
-    assert isinstance(held, tenure.Held)
+    held = play(add(core), clock, [ApiResponse(409, json.dumps(problem).encode()), DONE])
+    assert isinstance(held, tenure.HeldError)
     assert (held.owner, held.token, str(held)) == ("ann", 7, "it is held")
     again = pickle.loads(pickle.dumps(held))
-    assert (type(again), again.owner) == (tenure.Held, "ann")
+    assert (type(again), again.owner) == (tenure.HeldError, "ann")
 
 
-def test_a_member_without_a_majority_is_left(core: Core, clock: Clock) -> None:
-    alone = Answer(503, b'{"code": "NO_QUORUM", "outcome": "not_applied", "detail": "alone"}')
+def test_a_member_without_a_quorum_is_skipped(core: Core, clock: Clock) -> None:
+    alone = ApiResponse(503, b'{"code": "NO_QUORUM", "outcome": "not_applied", "detail": "alone"}')
     assert len(play(add(core), clock, [alone, DONE])) == 2  # type: ignore[arg-type]
     assert isinstance(play(add(core), clock, [alone]), tenure.Unavailable)
 
@@ -163,7 +163,7 @@ def test_a_member_without_a_majority_is_left(core: Core, clock: Clock) -> None:
 def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
     core: Core, clock: Clock
 ) -> None:
-    full = Answer(429, b'{"code": "RATE_LIMITED", "outcome": "not_applied"}')
+    full = ApiResponse(429, b'{"code": "RATE_LIMITED", "outcome": "not_applied"}')
     error = play(add(core), clock, [LOST, full])
     assert isinstance(error, tenure.TooMuch)
     assert error.outcome == "unknown"
@@ -172,9 +172,11 @@ def test_the_refusal_of_a_retry_may_hide_that_the_first_try_happened(
 def test_an_unknown_outcome_stays_unknown_whatever_it_is_called() -> None:
     failed = ValueError("the mail was not sent")
     assert not may_have_happened(failed)
-    failed.__cause__ = tenure.Refused({"code": "RATE_LIMITED", "outcome": "none"})  # Of a read.
+    failed.__cause__ = tenure.RefusedError(
+        {"code": "RATE_LIMITED", "outcome": "none"}
+    )  # A refused read.
     assert not may_have_happened(failed)
-    failed.__cause__ = tenure.Refused({"code": "RATE_LIMITED", "outcome": "unknown"})
+    failed.__cause__ = tenure.RefusedError({"code": "RATE_LIMITED", "outcome": "unknown"})
     assert may_have_happened(failed)
     failed.__cause__ = tenure.Unknown()
     assert may_have_happened(failed)
@@ -204,7 +206,7 @@ def test_other_event_loops_may_run_while_the_background_waits(
     asyncio.run(start())
 
 
-def test_a_machine_that_slept_has_lost_its_lease_at_the_first_look(clock: Clock) -> None:
+def test_a_lease_is_lost_at_the_first_check_after_a_sleep(clock: Clock) -> None:
     lease = Lease("it", 15.0, clock.now)
     clock.now += 5
     lease.check()
@@ -215,7 +217,7 @@ def test_a_machine_that_slept_has_lost_its_lease_at_the_first_look(clock: Clock)
     assert lease.lost()
 
 
-def test_the_clock_goes_on_while_the_machine_sleeps() -> None:
+def test_the_clock_advances_while_the_machine_sleeps() -> None:
     assert getattr(time, "CLOCK_BOOTTIME", _lease._CLOCK) == _lease._CLOCK
 
 
@@ -224,8 +226,8 @@ def test_the_deadline_counts_from_the_sending_less_drift_and_margin(clock: Clock
     assert Lease("it", 1.0, clock.now).left() == pytest.approx(1 - 0.01 - 0.2)
 
 
-def test_an_open_change_holds_no_other_up() -> None:
-    numbers = Numbers(span=3)
+def test_an_open_change_does_not_block_others() -> None:
+    numbers = IdAllocator(span=3)
     first, second = numbers.request(), numbers.request()
     second.done()
     third = numbers.request()
@@ -256,12 +258,13 @@ def test_bad_input_is_refused_before_anything_is_sent(call: Any, reserved: str) 
         call(client)
 
 
-def test_the_environment_says_who_asks(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_credentials_come_from_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
     def says() -> str:
         with tenure.Client() as client:
             return client._core._headers.get("authorization", "")
 
-    # This is a fencing token: `tenure lock` and others set it for the command that they run.
+    # `TENURE_TOKEN` is a fencing token, which `tenure lock` and others set for the command that
+    # they run.
     monkeypatch.setenv("TENURE_TOKEN", "42")
     assert says() == ""
     monkeypatch.setenv("TENURE_USER", "ann")

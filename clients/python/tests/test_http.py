@@ -19,13 +19,13 @@ from patience import SOON, until
 from tenure import _batch, _http
 from tenure._batch import CALLS_MAX, may_join
 from tenure._core import Json
-from tenure._http import BadAnswer, Parser
-from tenure._steps import Answer, Ask, NoAnswer, Reply
+from tenure._http import BadResponse, Parser
+from tenure._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 OK = b"HTTP/1.1 200 OK\r\n"
 CHUNKED = OK + b"Transfer-Encoding: chunked\r\n\r\n"
 HELLO = OK + b"Content-Length: 5\r\n\r\nhello"
-# A third of it is the limit of one try, which must not run out on a busy machine.
+# One try gets a third of this timeout, and must not time out on a busy machine.
 TIMEOUT = 3 * SOON
 
 
@@ -34,12 +34,12 @@ def lasting_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "IDLE_SECONDS", 10 * SOON)
 
 
-def parse(data: bytes, step: int) -> Tuple[Optional[Answer], bool]:
+def parse(data: bytes, step: int) -> Tuple[Optional[ApiResponse], bool]:
     parser = Parser()
     for piece in [data[at : at + step] for at in range(0, len(data), step)] + [b""]:
-        if answer := parser.feed(piece):
+        if response := parser.feed(piece):
             break
-    return answer, parser.keeps_alive
+    return response, parser.keeps_alive
 
 
 @pytest.mark.parametrize(
@@ -53,20 +53,20 @@ def parse(data: bytes, step: int) -> Tuple[Optional[Answer], bool]:
         (OK + b"\r\nhello", False),
     ],
 )
-def test_an_answer_may_arrive_in_any_pieces(data: bytes, keeps_alive: bool) -> None:
+def test_a_response_may_arrive_in_any_pieces(data: bytes, keeps_alive: bool) -> None:
     for step in range(1, len(data) + 1):
-        assert parse(data, step) == (Answer(200, b"hello"), keeps_alive)
+        assert parse(data, step) == (ApiResponse(200, b"hello"), keeps_alive)
 
 
 @pytest.mark.parametrize("data", [HELLO, CHUNKED + b"5\r\nhello\r\n0\r\n\r\n"])
-def test_a_part_of_an_answer_is_not_an_answer(data: bytes) -> None:
+def test_a_partial_response_is_an_error(data: bytes) -> None:
     for end in range(len(data)):
-        with pytest.raises(BadAnswer, match="closed"):
+        with pytest.raises(BadResponse, match="closed"):
             parse(data[:end], 7)
 
 
 @pytest.mark.parametrize(
-    ("data", "why"),
+    ("data", "reason"),
     [
         (b"SSH-2.0-OpenSSH\r\n\r\n", "not HTTP"),
         (OK + b"Content-Length: -1\r\n\r\n", "content-length"),
@@ -81,21 +81,21 @@ def test_a_part_of_an_answer_is_not_an_answer(data: bytes) -> None:
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
-def test_garbage_is_refused(data: bytes, why: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_garbage_is_refused(data: bytes, reason: str, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_http, "HEAD_BYTES_MAX", 1000)
     monkeypatch.setattr(_http, "BODY_BYTES_MAX", 1000)
-    with pytest.raises(BadAnswer, match=why):
+    with pytest.raises(BadResponse, match=reason):
         parse(data, 100)
 
 
 class Scripted:
-    """A server whose `answer` returns the bytes to send for a path and a body. It closes the
+    """A server whose `respond` returns the bytes to send for a path and a body. It closes the
     connection if they end with `CLOSE`."""
 
     CLOSE = b"<close>"
 
     def __init__(self) -> None:
-        self.answer: Callable[[str, Json], bytes] = lambda path, body: HELLO
+        self.respond: Callable[[str, Json], bytes] = lambda path, body: HELLO
         self.requests: List[Tuple[str, Json]] = []
         self.connections: List[socket.socket] = []
         self.listener = socket.create_server(("127.0.0.1", 0))
@@ -123,9 +123,9 @@ class Scripted:
                         length = int(line.split(b":")[1])
                 request = first.split()[1].decode(), json.loads(stream.read(length) or "{}")
                 self.requests.append(request)
-                answer = self.answer(*request)
-                connection.sendall(answer.removesuffix(self.CLOSE))
-                if answer.endswith(self.CLOSE):
+                response = self.respond(*request)
+                connection.sendall(response.removesuffix(self.CLOSE))
+                if response.endswith(self.CLOSE):
                     return
 
 
@@ -146,7 +146,7 @@ class Sender:
         self.pool: Any = (self.core.new_async_http() if is_async else self.core._http)._http
 
     def __call__(self, path: str = "/", timeout: float = SOON) -> Reply:
-        reply = self.pool.send(Ask(self.url + path, b"{}", timeout))
+        reply = self.pool.send(ApiRequest(self.url + path, b"{}", timeout))
         return self.loop.run_until_complete(reply) if self.loop else reply  # type: ignore[no-any-return]
 
 
@@ -161,46 +161,48 @@ def send(scripted: Scripted, request: pytest.FixtureRequest) -> Iterator[Sender]
 
 
 def test_a_connection_is_used_until_the_server_closes_it(scripted: Scripted, send: Sender) -> None:
-    assert [send(), send()] == [Answer(200, b"hello")] * 2
+    assert [send(), send()] == [ApiResponse(200, b"hello")] * 2
     [connection] = scripted.connections
     [[(idle, _)]] = send.pool._idle.values()
     connection.shutdown(socket.SHUT_RDWR)
     assert select.select([idle], [], [], SOON)[0]
-    assert send() == Answer(200, b"hello")
+    assert send() == ApiResponse(200, b"hello")
 
 
-def test_surplus_bytes_are_not_the_next_answer(scripted: Scripted, send: Sender) -> None:
-    scripted.answer = lambda path, body: HELLO + HELLO.replace(b"hello", b"stale")
-    assert [send(), send()] == [Answer(200, b"hello")] * 2
+def test_surplus_bytes_are_not_the_next_response(scripted: Scripted, send: Sender) -> None:
+    scripted.respond = lambda path, body: HELLO + HELLO.replace(b"hello", b"stale")
+    assert [send(), send()] == [ApiResponse(200, b"hello")] * 2
 
 
-def test_an_answer_may_end_with_its_connection(scripted: Scripted, send: Sender) -> None:
-    scripted.answer = lambda path, body: OK + b"\r\n" + b"a" * 500_000 + Scripted.CLOSE
-    assert send() == Answer(200, b"a" * 500_000)
+def test_a_response_may_end_with_its_connection(scripted: Scripted, send: Sender) -> None:
+    scripted.respond = lambda path, body: OK + b"\r\n" + b"a" * 500_000 + Scripted.CLOSE
+    assert send() == ApiResponse(200, b"a" * 500_000)
 
 
-@pytest.mark.parametrize("answer", [Scripted.CLOSE, HELLO[:-1] + Scripted.CLOSE, b"what?\r\n\r\n"])
-def test_without_an_answer_it_may_have_arrived(
-    scripted: Scripted, send: Sender, answer: bytes
+@pytest.mark.parametrize(
+    "response", [Scripted.CLOSE, HELLO[:-1] + Scripted.CLOSE, b"what?\r\n\r\n"]
+)
+def test_a_request_without_a_response_may_have_arrived(
+    scripted: Scripted, send: Sender, response: bytes
 ) -> None:
-    scripted.answer = lambda path, body: answer if path == "/bad" else HELLO
+    scripted.respond = lambda path, body: response if path == "/bad" else HELLO
     reply = send("/bad")
-    assert isinstance(reply, NoAnswer) and reply.sent
-    assert send() == Answer(200, b"hello")
+    assert isinstance(reply, NoResponse) and reply.sent
+    assert send() == ApiResponse(200, b"hello")
 
 
 def test_a_connection_that_timed_out_is_not_used_again(scripted: Scripted, send: Sender) -> None:
-    scripted.answer = lambda path, body: b"" if path == "/silent" else HELLO
+    scripted.respond = lambda path, body: b"" if path == "/silent" else HELLO
     send()
-    assert send("/silent", timeout=0.05) == NoAnswer("timed out", sent=True)
-    assert send() == Answer(200, b"hello")
+    assert send("/silent", timeout=0.05) == NoResponse("timed out", sent=True)
+    assert send() == ApiResponse(200, b"hello")
     assert len(scripted.connections) == 2
 
 
 def test_without_a_connection_nothing_was_sent(send: Sender, reserved: str) -> None:
     send.url = f"http://{reserved}"
     reply = send()
-    assert isinstance(reply, NoAnswer) and not reply.sent
+    assert isinstance(reply, NoResponse) and not reply.sent
 
 
 def test_a_name_cannot_add_headers(scripted: Scripted, send: Sender) -> None:
@@ -217,15 +219,15 @@ def http(status: int, body: object) -> bytes:
 
 
 def member(path: str, body: Json) -> bytes:
-    """Answers each `add` with its own `by`."""
+    """Acts as a member: responds to each `add` with that call's `by`."""
 
     def added(body: Json) -> Json:
         return {"header": {}, "counter": {"value": body["delta"]}}
 
     if path != "/v1/batch":
         return http(200, added(body))
-    answers = [{"status": 200, "body": added(call["body"])} for call in body["calls"]]
-    return http(200, {"answers": answers})
+    responses = [{"status": 200, "body": added(call["body"])} for call in body["calls"]]
+    return http(200, {"answers": responses})
 
 
 def run(address: str, test: Callable[[tenure.AsyncClient], Awaitable[None]]) -> None:
@@ -240,7 +242,7 @@ async def add_together(client: tenure.AsyncClient, count: int = 3) -> None:
     assert await asyncio.gather(*(client.add("a", by) for by in range(count))) == [*range(count)]
 
 
-def test_each_call_of_a_batch_has_its_own_answer(server: Server, name: str) -> None:
+def test_each_call_of_a_batch_has_its_own_response(server: Server, name: str) -> None:
     async def test(client: tenure.AsyncClient) -> None:
         await client.put(name, "old")
         calls = [client.get(name), client.get(f"{name}-2"), client.add(name, 7)]
@@ -254,12 +256,12 @@ def test_each_call_of_a_batch_has_its_own_answer(server: Server, name: str) -> N
         invalid, added = await asyncio.gather(
             client.put("\ud800", ""), client.add(name), return_exceptions=True
         )
-        assert isinstance(invalid, tenure.Refused) and added == 8
+        assert isinstance(invalid, tenure.RefusedError) and added == 8
 
     run(server.address, test)
 
 
-def test_calls_of_one_turn_share_requests_within_the_limits(scripted: Scripted) -> None:
+def test_calls_of_one_iteration_share_requests_within_the_limits(scripted: Scripted) -> None:
     async def test(client: tenure.AsyncClient) -> None:
         await add_together(client, 1)
         await asyncio.gather(client.add("a" * 10_000), client.add("b" * 10_000))
@@ -267,7 +269,7 @@ def test_calls_of_one_turn_share_requests_within_the_limits(scripted: Scripted) 
         await add_together(client, CALLS_MAX + 2)
         assert sorted(len(body["calls"]) for _, body in scripted.requests[3:]) == [2, CALLS_MAX]
 
-    scripted.answer = member
+    scripted.respond = member
     run(scripted.url, test)
 
 
@@ -291,14 +293,14 @@ def test_waits_and_renewals_go_alone() -> None:
 def test_after_a_failed_batch_each_call_is_sent_with_the_same_id(
     scripted: Scripted, instead: bytes
 ) -> None:
-    scripted.answer = lambda path, body: instead if path == "/v1/batch" else member(path, body)
+    scripted.respond = lambda path, body: instead if path == "/v1/batch" else member(path, body)
     run(scripted.url, add_together)
     batch, *alone = (body for _, body in scripted.requests)
     assert [call["body"] for call in batch["calls"]] == sorted(alone, key=lambda one: one["delta"])
 
 
 @pytest.mark.parametrize("instead", [Scripted.CLOSE, http(504, "a proxy")])
-def test_the_calls_of_an_unanswered_batch_may_have_happened(
+def test_a_batch_without_a_response_may_have_been_applied(
     scripted: Scripted, instead: bytes
 ) -> None:
     async def test(client: tenure.AsyncClient) -> None:
@@ -306,7 +308,7 @@ def test_the_calls_of_an_unanswered_batch_may_have_happened(
             assert isinstance(error, tenure.TooMuch) and error.outcome == "unknown"
 
     full = http(429, {"code": "RATE_LIMITED", "outcome": "not_applied"})
-    scripted.answer = lambda path, body: instead if path == "/v1/batch" else full
+    scripted.respond = lambda path, body: instead if path == "/v1/batch" else full
     run(scripted.url, test)
 
 
@@ -316,23 +318,25 @@ def test_a_member_without_batches_is_asked_only_once(scripted: Scripted) -> None
         await add_together(client)
 
     unknown = http(404, {"code": "NOT_FOUND"})
-    scripted.answer = lambda path, body: unknown if path == "/v1/batch" else member(path, body)
+    scripted.respond = lambda path, body: unknown if path == "/v1/batch" else member(path, body)
     run(scripted.url, test)
     assert scripted.paths.count("/v1/batch") == 1
 
 
-@pytest.mark.parametrize("turns", [1, 2])
-def test_a_call_that_is_cancelled_in_time_is_never_sent(scripted: Scripted, turns: int) -> None:
+@pytest.mark.parametrize("iterations", [1, 2])
+def test_a_call_that_is_cancelled_in_time_is_never_sent(
+    scripted: Scripted, iterations: int
+) -> None:
     """The first caller is the one that starts the batch."""
 
     async def test(client: tenure.AsyncClient) -> None:
         first, *others = (asyncio.ensure_future(client.add("a", by)) for by in range(3))
-        for _ in range(turns):
+        for _ in range(iterations):
             await asyncio.sleep(0)
         first.cancel()
         assert await asyncio.gather(*others) == [1, 2]
 
-    scripted.answer = member
+    scripted.respond = member
     run(scripted.url, test)
     [(_, batch)] = scripted.requests
     assert [call["body"]["delta"] for call in batch["calls"]] == [1, 2]
@@ -357,23 +361,23 @@ def test_a_slow_batch_delays_neither_a_cancellation_nor_later_calls(scripted: Sc
         released.set()
         assert await second == 2
 
-    scripted.answer = slow_at_first
+    scripted.respond = slow_at_first
     run(scripted.url, test)
     assert scripted.paths == ["/v1/batch"] * 2
 
 
 class Busy:
-    """A client for threads whose only place for a request is taken, until `released` is set."""
+    """A thread client whose only request slot is occupied until `released` is set."""
 
     def __init__(self, scripted: Scripted) -> None:
         self.client = tenure.Client(scripted.url, timeout=TIMEOUT)
         self.threads, self.released = ThreadPoolExecutor(4), threading.Event()
         self.batch: Callable[[str, Json], bytes] = member
-        scripted.answer = self._answer
+        scripted.respond = self._respond
         self.slow = self.threads.submit(self.client.add, "slow")
         until(lambda: scripted.requests, "the first request")
 
-    def _answer(self, path: str, body: Json) -> bytes:
+    def _respond(self, path: str, body: Json) -> bytes:
         if body.get("name") == "slow":
             self.released.wait(TIMEOUT)
         return (self.batch if path == "/v1/batch" else member)(path, body)
@@ -389,14 +393,14 @@ class Busy:
 
 @pytest.fixture
 def busy(scripted: Scripted, monkeypatch: pytest.MonkeyPatch) -> Iterator[Busy]:
-    monkeypatch.setattr(_batch, "FLYING_MAX", 1)
+    monkeypatch.setattr(_batch, "IN_FLIGHT_MAX", 1)
     monkeypatch.setattr(_batch, "GATHER_SECONDS", TIMEOUT)
     busy = Busy(scripted)
     batcher = busy.client._core._http
     with busy.client, busy.threads:
         yield busy
         busy.released.set()
-    assert not (batcher._flying or batcher._queued or batcher._gathering)
+    assert not (batcher._in_flight or batcher._queued or batcher._gathering)
 
 
 @pytest.mark.parametrize("instead", [None, Scripted.CLOSE, http(404, {"code": "NOT_FOUND"})])

@@ -16,7 +16,7 @@ import tenure
 from conftest import Server
 from patience import LONG, SOON, outlive, renew, skip, until
 from tenure._lease import Lease
-from tenure._steps import Ask, NoAnswer, Pause, Step, Steps
+from tenure._steps import ApiRequest, NoResponse, Pause, Step, Steps
 
 
 def run(work: Coroutine[Any, Any, None]) -> None:
@@ -29,7 +29,7 @@ def has_waiter(client: tenure.Client, name: str) -> bool:
 
 def test_a_held_lock_is_refused_with_its_owner(client: tenure.Client, name: str) -> None:
     with client.lock(name) as held:
-        with pytest.raises(tenure.Held) as refused, client.lock(name):
+        with pytest.raises(tenure.HeldError) as refused, client.lock(name):
             pytest.fail("the body ran")
         assert refused.value.token == held.token
         assert f"held by process {os.getpid()} on {socket.gethostname()}" in str(refused.value)
@@ -64,7 +64,7 @@ def test_a_block_may_give_its_lock_back_before_its_end(client: tenure.Client, na
         held.release()
         with client.lock(name):
             held.release()
-            with pytest.raises(tenure.Held):
+            with pytest.raises(tenure.HeldError):
                 client.lock(name).acquire()
 
 
@@ -83,7 +83,7 @@ def test_a_lock_that_an_operator_takes_away_is_lost(
         for held in (shared, own):
             with pytest.raises(tenure.Lost, match="taken away"):
                 held.release()
-        # The session of a single lock ends with it. A session of the program does not.
+        # A lock's own session ends with the lock. A session that the program created does not.
         assert own._session.lost
         kept.release()
         session.end()
@@ -96,7 +96,7 @@ def test_a_lead_that_an_operator_ends_is_lost(client: tenure.Client, name: str) 
         until(lead.check, "the loss")
 
 
-def test_leaving_a_block_whose_lock_was_lost_says_so(client: tenure.Client, name: str) -> None:
+def test_leaving_a_block_whose_lock_was_lost_raises(client: tenure.Client, name: str) -> None:
     with pytest.raises(tenure.Lost), client.lock(name) as held:
         held._session._lease.end("the test has ended it")
     with pytest.raises(KeyError), client.lock(f"{name}-2") as held:
@@ -209,7 +209,7 @@ def test_a_session_is_renewed_while_its_lock_waits(client: tenure.Client, name: 
 
 
 def test_a_lock_is_held_though_many_calls_wait(server: Server, name: str) -> None:
-    """More than the 100 connections that pools usually have."""
+    """Use more waiting calls than the 100 connections that pools usually have."""
 
     async def test() -> None:
         async with tenure.AsyncClient(server.address) as client, client.lock(name, ttl=3 * LONG):
@@ -230,13 +230,13 @@ def test_a_lock_is_held_though_many_calls_wait(server: Server, name: str) -> Non
 def test_one_leads_and_others_find_it(client: tenure.Client, name: str) -> None:
     led: List[str] = []
 
-    def lead(who: str) -> None:
-        with client.leader(name, value=who) as lead:
-            led.append(who)
+    def lead(candidate: str) -> None:
+        with client.leader(name, value=candidate) as lead:
+            led.append(candidate)
             found = client.get_leader(name)
-            assert found and (found.text, found.token) == (who, lead.token)
+            assert found and (found.text, found.token) == (candidate, lead.token)
 
-    threads = [threading.Thread(target=lead, args=[who]) for who in ("ann", "bob")]
+    threads = [threading.Thread(target=lead, args=[candidate]) for candidate in ("ann", "bob")]
     for thread in threads:
         thread.start()
     for thread in threads:
@@ -245,7 +245,7 @@ def test_one_leads_and_others_find_it(client: tenure.Client, name: str) -> None:
     assert client.get_leader(name) is None
 
 
-def test_a_leader_hears_of_a_candidate_with_a_higher_priority(
+def test_a_leader_is_notified_of_a_candidate_with_a_higher_priority(
     client: tenure.Client, name: str
 ) -> None:
     other = threading.Thread(target=client.leader(name, "bob", ttl=LONG, priority=1).acquire)
@@ -260,7 +260,7 @@ def test_a_leader_hears_of_a_candidate_with_a_higher_priority(
 def test_permits_and_readers(client: tenure.Client, name: str) -> None:
     with client.lock(name, permits=1, of=2) as one, client.lock(name, permits=1, of=2) as two:
         assert sorted(one.slots + two.slots) == [0, 1]
-        with pytest.raises(tenure.Held):
+        with pytest.raises(tenure.HeldError):
             client.lock(name, permits=1, of=2).acquire()
     with client.lock(f"{name}-s", shared=True), client.lock(f"{name}-s", shared=True) as reader:
         client.put(name, "read", lock=reader)
@@ -272,7 +272,7 @@ def test_a_lock_is_acquired_and_released_as_one_of_threading(
     lock = client.lock(name)
     lock.acquire()
     gc.collect()
-    with pytest.raises(tenure.Held):
+    with pytest.raises(tenure.HeldError):
         client.lock(name).acquire()
     lock.release()
     lock.acquire().release()
@@ -281,7 +281,7 @@ def test_a_lock_is_acquired_and_released_as_one_of_threading(
     client.lock(name).acquire()
 
 
-def test_what_nobody_has_any_more_is_given_back(
+def test_an_unreferenced_lock_is_released(
     client: tenure.Client, name: str, caplog: pytest.LogCaptureFixture
 ) -> None:
     client.lock(name, ttl=LONG).acquire()
@@ -320,11 +320,11 @@ def test_keys_counters_and_transactions(client: tenure.Client, name: str) -> Non
 def test_the_last_seat_is_sold_once(client: tenure.Client, name: str) -> None:
     client.create_pool(name, 1)
     with client.reserve(name, ttl=LONG) as seat:
-        with pytest.raises(tenure.Held):
+        with pytest.raises(tenure.HeldError):
             client.reserve(name)
     with client.reserve(name, wait=SOON) as seat:
         seat.confirm()
-    with pytest.raises(tenure.Held):
+    with pytest.raises(tenure.HeldError):
         client.reserve(name)
 
 
@@ -369,7 +369,7 @@ def test_the_fields_of_a_key_may_be_in_any_order(client: tenure.Client, name: st
     assert client.once({"mail": "welcome", "user": f"{name},mail=welcome"}, lambda _: "sent").ran
 
 
-def test_what_was_paid_for_is_not_given_back_where_no_server_answers(own_server: Server) -> None:
+def test_a_paid_hold_is_not_released_during_an_outage(own_server: Server) -> None:
     with tenure.Client(own_server.address) as client:
         client.create_pool("finale", 2)
         unpaid, paid = (client.reserve("finale", ttl=LONG) for _ in range(2))
@@ -383,7 +383,7 @@ def test_what_was_paid_for_is_not_given_back_where_no_server_answers(own_server:
         own_server.start()
     with tenure.Client(own_server.address) as client:
         client.reserve("finale", wait=SOON)
-        with pytest.raises(tenure.Held):
+        with pytest.raises(tenure.HeldError):
             client.reserve("finale")
         paid._core = client._core
         paid.confirm()
@@ -415,7 +415,7 @@ def test_an_effect_that_may_have_happened_can_count_as_done(
     client: tenure.Client, name: str
 ) -> None:
     def sends(attempt: tenure.Attempt) -> str:
-        raise tenure.Unknown("the mail server does not answer")
+        raise tenure.Unknown("the mail server does not respond")
 
     with pytest.raises(tenure.Unknown):
         client.once(f"mail={name}", sends, on_death="skip")
@@ -435,21 +435,21 @@ def test_an_effect_that_was_only_promised_has_not_happened(
     assert client.once(f"mail={name}", lambda _: "sent").ran
 
 
-@pytest.mark.parametrize("instead", [KeyboardInterrupt(), NoAnswer("cut off", sent=True)])
+@pytest.mark.parametrize("instead", [KeyboardInterrupt(), NoResponse("cut off", sent=True)])
 def test_an_effect_whose_claim_was_not_received_has_not_begun(
     server: Server, client: tenure.Client, name: str, instead: object
 ) -> None:
     with tenure.Client(server.address) as unlucky:
         perform = unlucky._core._perform
 
-        def lose_answers(step: Step) -> object:
+        def lose_responses(step: Step) -> object:
             result = perform(step)
             if isinstance(instead, BaseException):
                 raise instead
             skip(SOON)  # No time is left for another try.
-            return instead if isinstance(step, Ask) else result
+            return instead if isinstance(step, ApiRequest) else result
 
-        unlucky._core._perform = lose_answers  # type: ignore[method-assign]
+        unlucky._core._perform = lose_responses  # type: ignore[method-assign]
         with pytest.raises((KeyboardInterrupt, tenure.Unknown)):
             unlucky.once(f"mail={name}", lambda _: pytest.fail("the client knows no attempt"))
         assert client.once(f"mail={name}", lambda _: "sent", wait=SOON).ran

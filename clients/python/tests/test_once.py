@@ -90,14 +90,14 @@ def test_keys_follow_the_rules_of_all_clients() -> None:
 
 
 def test_ids_are_keys(client: tenure.Client) -> None:
-    class Mail(str, enum.Enum):
+    class MailKind(str, enum.Enum):
         WELCOME = "welcome"
 
     id = uuid.uuid4()
     for key, text in [(id, str(id)), (id.int, str(id.int))]:
         assert client.once(key, lambda _: None).ran  # type: ignore[arg-type]
         assert not client.once(text, twice).ran
-    assert key_text({"mail": Mail.WELCOME, "user": id, "n": 0}) == f"mail=welcome,user={id},n=0"
+    assert key_text({"mail": MailKind.WELCOME, "user": id, "n": 0}) == f"mail=welcome,user={id},n=0"
 
 
 @pytest.mark.parametrize(
@@ -121,7 +121,7 @@ def test_a_key_made_by_mistake_is_refused_wherever_it_is_used(value: Any, reserv
 
 
 @pytest.mark.parametrize("key", ["order-{id}", "order-{order.id}", "order-{}"])
-def test_an_f_string_without_its_f_is_no_key(key: str) -> None:
+def test_an_f_string_without_its_f_is_not_a_key(key: str) -> None:
     with pytest.raises(tenure.Invalid, match="f-string"):
         key_text(key)
 

@@ -137,7 +137,7 @@ def test_a_lock_is_lost_after_a_computation_without_a_pause(
     client: tenure.Client, name: str
 ) -> None:
     with pytest.raises(tenure.Lost), client.lock(name, ttl=1) as held:
-        # This call holds the lock of the interpreter, so the background cannot renew.
+        # This call holds the GIL, so the background thread cannot renew the lock.
         ctypes.PyDLL(None).usleep(int(held._session.ttl * 1e6))
         assert held.lost
 
@@ -173,7 +173,7 @@ def test_a_child_may_use_the_client_while_another_thread_of_its_parent_does(
 def test_no_fork_comes_in_the_middle_of_the_import_that_a_first_call_needs(
     programs: Programs,
 ) -> None:
-    """Otherwise the child would wait forever for a thread that it does not have."""
+    """Without the early import, a child would wait forever for a thread that it does not have."""
     printed = programs.run("-c", "import sys, tenure; print('encodings.idna' in sys.modules)")
     assert printed == "True\n"
 
@@ -230,7 +230,8 @@ def test_what_is_stopped_does_not_wait_for_a_server(
 
 
 def test_a_server_that_was_emptied_is_noticed(own_server: Server, name: str) -> None:
-    """Its tokens start again from 1, so guards that check them would refuse all later writes."""
+    """An emptied server's tokens start again from 1, so guards that check them would refuse all
+    later writes."""
     with tenure.Client(own_server.address) as client:
         client.put(name, "before")
         own_server.stop()
@@ -262,7 +263,7 @@ print("ended")
     assert programs.run("-c", text) == "ended\n"
 
 
-def test_a_frozen_process_knows_at_its_first_look(
+def test_a_frozen_process_detects_the_loss_at_its_first_check(
     client: tenure.Client, programs: Programs, name: str
 ) -> None:
     text = """
@@ -283,7 +284,8 @@ print(held.lost, flush=True)
 
 
 def test_it_needs_only_the_standard_library(programs: Programs, name: str) -> None:
-    """So it works beside any version of any package. `-S` hides the installed ones."""
+    """Without dependencies, the client cannot conflict with other packages. `-S` hides the
+    installed ones."""
     text = f"import tenure; print(tenure.add('{name}', timeout={SOON}))"
     assert programs.run("-S", "-c", text) == "1\n"
 
@@ -295,7 +297,7 @@ def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
         client.settings(name, {"rate": 1}, file=file)
         own_server.stop()
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(_settings, "START_PATIENCE", 0.1)
+            patch.setattr(_settings, "START_TIMEOUT", 0.1)
             again = client.settings(name, {"rate": 1}, file=file)
         assert (again.value, again.stale) == ({"rate": 100}, True)
         own_server.start()
@@ -311,7 +313,7 @@ def test_settings_survive_an_outage(own_server: Server, name: str) -> None:
 def test_a_value_is_stored_before_the_program_sees_it(
     client: tenure.Client, tmp_path: Path, name: str
 ) -> None:
-    """Else a program that is killed at the wrong moment starts again with older settings."""
+    """Otherwise a program that is killed at the wrong moment restarts with older settings."""
     file = tmp_path / "last"
     stored: List[str] = []
 
@@ -345,7 +347,7 @@ def test_a_damaged_file_of_settings_is_the_default_with_a_warning(
         stored.seek(0)
         stored.truncate()
         stored.write(damage if isinstance(damage, bytes) else whole[:-1])
-    limits.setattr(_settings, "START_PATIENCE", 0.1)
+    limits.setattr(_settings, "START_TIMEOUT", 0.1)
     with tenure.Client(reserved) as away:
         assert away.settings(name, 1, file=file).value == 1
     assert "the default is used" in caplog.text

@@ -210,7 +210,7 @@ asyncio.run(main())
     assert (read_job(client, id)["state"], read_job(client, id)["attempt"]) == ("done", 1)
 
 
-def test_a_job_that_computes_for_too_long_is_lost_at_its_next_look(
+def test_a_job_that_computes_for_too_long_is_lost_at_its_next_check(
     client: tenure.Client, name: str
 ) -> None:
     seen: List[str] = []
@@ -279,7 +279,7 @@ def test_a_cancelled_worker_gives_its_job_back(
     assert read_job(client, id)["attempts"][0]["how"] == "released"
 
 
-def test_a_verdict_counts_though_the_worker_stops(
+def test_a_handler_decision_applies_even_if_the_worker_stops(
     server: Server, client: tenure.Client, programs: Programs, name: str
 ) -> None:
     """No attempt can succeed, so no other worker may get the job."""
@@ -368,7 +368,8 @@ def test_a_task_that_awaits_a_cancelled_one_fails_its_job_and_not_its_worker(
 def test_each_outage_is_logged_once_with_its_end(
     own_server: Server, caplog: pytest.LogCaptureFixture, is_async: bool
 ) -> None:
-    """The timeout of the client is as long as the wait of the test, so it must not be awaited."""
+    """The client's timeout is as long as the test's, so the worker must detect the outage without
+    waiting for it."""
 
     def await_messages(count: int) -> None:
         until(lambda: len(caplog.messages) >= count, "the message")
@@ -400,6 +401,6 @@ def test_a_job_that_succeeds_late_is_done(client: tenure.Client, name: str, is_a
         until(lambda: read_job(client, id)["state"] == "done", "the late ack")
 
 
-def test_a_worker_that_may_not_work_says_why(client: tenure.Client) -> None:
-    with pytest.raises(tenure.Refused):
+def test_a_refused_worker_raises_the_error(client: tenure.Client) -> None:
+    with pytest.raises(tenure.RefusedError):
         client.worker("x" * 300, print).run()

@@ -43,7 +43,7 @@ def shorten_backoff(client: tenure.Client, queue: str) -> None:
 
 
 @pytest.mark.parametrize("path", PROGRAMS, ids=lambda path: path.stem)
-def test_a_recipe_is_short_and_stands_in_the_cookbook(path: object) -> None:
+def test_a_recipe_is_short_and_appears_in_the_cookbook(path: object) -> None:
     text = RECIPES.joinpath(str(path)).read_text()
     assert len(text.splitlines()) <= 15
     assert f"```python\n{text}```" in (RECIPES / "README.md").read_text()
@@ -109,16 +109,25 @@ def postgres(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     installed = sorted(map(str, Path("/usr/lib/postgresql").glob("*/bin")))
     assert installed, "this test needs PostgreSQL in /usr/lib/postgresql"
     directory = tempfile.mkdtemp()
-    who: Dict[str, Any] = {}
+    account: Dict[str, Any] = {}
     if os.getuid() == 0:  # PostgreSQL refuses to run as root.
-        who = {"user": "postgres", "group": "postgres"}
-        shutil.chown(directory, **who)
-    initdb = [f"{installed[-1]}/initdb", "-U", "postgres", "-A", "trust", "--no-sync", "-D", directory]
-    subprocess.run(initdb, cwd="/", check=True, capture_output=True, **who)
-    # It listens only on a socket in its directory, so it needs no port.
+        account = {"user": "postgres", "group": "postgres"}
+        shutil.chown(directory, **account)
+    initdb = [
+        f"{installed[-1]}/initdb",
+        "-U",
+        "postgres",
+        "-A",
+        "trust",
+        "--no-sync",
+        "-D",
+        directory,
+    ]
+    subprocess.run(initdb, cwd="/", check=True, capture_output=True, **account)
+    # PostgreSQL listens only on a socket in its directory, so it needs no port.
     serve = [f"{installed[-1]}/postgres", "-D", directory, "-k", directory, "-h", "", "-F"]
     with open(f"{directory}/log", "wb") as log:
-        server = subprocess.Popen(serve, cwd="/", stderr=log, **who)
+        server = subprocess.Popen(serve, cwd="/", stderr=log, **account)
     monkeypatch.setenv("PGHOST", directory)
     monkeypatch.setenv("PGUSER", "postgres")
     until(lambda: "ready to accept" in Path(directory, "log").read_text(), "PostgreSQL")
@@ -134,7 +143,8 @@ def test_cron_once_postgres(postgres: None, programs: Programs) -> None:
         db.execute(subprocess.run(pack, check=True, capture_output=True).stdout)
         db.execute("create table sale (cents int); insert into sale values (100)")
         db.execute("create table report (total int)")
-        # The recipe's pause lasts until the test releases a lock: one for each number of sales.
+        # The recipe pauses until the test releases an advisory lock, whose id is the number of
+        # sales.
         pause = "select pg_advisory_xact_lock_shared(count(*)) from sale"
         db.execute(f"create function pg_sleep(int) returns void language sql as '{pause}'")
         db.execute("select pg_advisory_lock(1), pg_advisory_lock(2)")
@@ -171,7 +181,7 @@ def test_worker_pool(programs: Programs, client: tenure.Client, name: str) -> No
     other = f"{name}-2"
     job = client.enqueue("mails", other)
     until(lambda: other in programs.lines("mails.log"), "the next mail")
-    # It finishes its job, and takes no new one.
+    # On SIGTERM, the worker finishes its job and takes no new one.
     second.send_signal(signal.SIGTERM)
     until(lambda: client.read("queues:get", {"name": "mails"})["queue"]["receivers"] == "0")
     programs.resume(second)
@@ -209,7 +219,7 @@ def test_live_settings(programs: Programs, client: tenure.Client, reserved: str)
     publish(100)
     expect(100)
     program.kill()
-    # No server can be reached when it starts again.
+    # No server can be reached when the program restarts.
     programs.environment["TENURE_ENDPOINTS"] = reserved
     program = programs.start(recipe("live_settings"), role="impatient")
     expect(100)
@@ -256,7 +266,7 @@ def test_last_seat(programs: Programs, client: tenure.Client) -> None:
     ann.kill()
     assert programs.run(recipe("last_seat"), "bob") == ""
     assert programs.lines("payments.log") == ["ann", "bob"]
-    with pytest.raises(tenure.Held):
+    with pytest.raises(tenure.HeldError):
         client.reserve("finale")
 
 
@@ -294,7 +304,7 @@ print(*[test.Client().post(path).status_code for path in ("/1", "/1", "/0", "/0"
 """
 
 
-def test_a_transaction_that_postgres_has_aborted_is_no_success(
+def test_a_transaction_that_postgres_has_aborted_is_not_a_success(
     postgres: None, programs: Programs, name: str
 ) -> None:
     assert programs.run("-c", ABORTED, name).splitlines()[-1] == "201 201 201 409"

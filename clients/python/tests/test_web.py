@@ -106,14 +106,16 @@ def in_flask(client: tenure.Client, shop: Shop) -> Send:
 
     def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
         browser = app.test_client()
-        answer = browser.post(f"/pay/{kind}", headers=headers, data=body, content_type=content_type)
-        return Response(answer.status_code, answer.data, dict(answer.headers))
+        received = browser.post(
+            f"/pay/{kind}", headers=headers, data=body, content_type=content_type
+        )
+        return Response(received.status_code, received.data, dict(received.headers))
 
     return send
 
 
 def reading(get_response: Any) -> Any:
-    """Reads the form before the handler, like the middleware against forgery."""
+    """Reads the form before the handler, like CSRF middleware."""
 
     def serve(request: Any) -> Any:
         assert "X-Read" not in request.headers or request.POST["eur"]
@@ -167,8 +169,8 @@ def sent_by_django(handler: Any, entry: str = "test", route: str = "pay/<kind>")
     post = django_site.serve(route, handler, [f"{__name__}.reading"], entry, raises=True)
 
     def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
-        answer = post(f"/pay/{kind}", body, {**headers, "Content-Type": content_type})
-        return Response(answer.status, answer.body, dict(answer.headers))
+        received = post(f"/pay/{kind}", body, {**headers, "Content-Type": content_type})
+        return Response(received.status, received.body, dict(received.headers))
 
     return send
 
@@ -208,7 +210,7 @@ def in_fastapi(
 
     app = fastapi.FastAPI(dependencies=[fastapi.Depends(read)])
 
-    def answer(kind: str) -> Any:
+    def respond_to(kind: str) -> Any:
         paid = shop.pay(kind)
         if kind == "refused":
             raise fastapi.HTTPException(403)
@@ -229,20 +231,20 @@ def in_fastapi(
         @client.idempotent(**options())
         async def pay(kind: str, response: fastapi.Response) -> Any:
             response.headers["X-Kind"] = kind
-            return await asyncio.to_thread(answer, kind)
+            return await asyncio.to_thread(respond_to, kind)
 
     else:
 
         @app.post("/pay/{kind}", status_code=201)
         @client.idempotent(**options())
         def pay_in_thread(kind: str) -> Any:
-            return answer(kind)
+            return respond_to(kind)
 
     def send(kind: str, headers: Dict[str, str], body: bytes, content_type: str) -> Response:
         browser = fastapi.testclient.TestClient(app)
         headers = {**headers, "content-type": content_type}
-        answer = browser.post(f"/pay/{kind}", headers=headers, content=body)
-        return Response(answer.status_code, answer.content, dict(answer.headers))
+        received = browser.post(f"/pay/{kind}", headers=headers, content=body)
+        return Response(received.status_code, received.content, dict(received.headers))
 
     return send
 
@@ -320,11 +322,11 @@ def test_a_request_without_a_caller_is_refused(pay: Send, shop: Shop) -> None:
 
 
 def test_keys_belong_to_their_caller_and_route(pay: Send, shop: Shop) -> None:
-    answers = [pay(key="1"), pay(key="1", user="bob"), pay("voucher", key="1")]
-    assert [json.loads(one.body)["payment"] for one in answers] == [1, 2, 3]
+    results = [pay(key="1"), pay(key="1", user="bob"), pay("voucher", key="1")]
+    assert [json.loads(one.body)["payment"] for one in results] == [1, 2, 3]
 
 
-def test_one_application_in_two_places_has_two_routes(
+def test_one_application_mounted_twice_has_two_routes(
     client: tenure.Client, shop: Shop, name: str
 ) -> None:
     app = flask.Flask("shop")
@@ -334,8 +336,8 @@ def test_one_application_in_two_places_has_two_routes(
     def pay() -> Any:
         return shop.pay(flask.request.root_path)
 
-    for place in ("/eu", "/us", "/eu"):
-        app.test_client().post("/pay", environ_overrides={"SCRIPT_NAME": place})
+    for mount in ("/eu", "/us", "/eu"):
+        app.test_client().post("/pay", environ_overrides={"SCRIPT_NAME": mount})
     assert shop.paid == ["/eu", "/us"]
 
 
@@ -346,8 +348,8 @@ def test_a_route_of_fastapi_without_content_has_none(client: tenure.Client, name
     @client.idempotent(key=lambda request: "1", caller=lambda request: name)
     def leave() -> None: ...
 
-    answers = [fastapi.testclient.TestClient(app).post("/leave") for _ in range(2)]
-    assert [(one.status_code, one.content) for one in answers] == [(204, b"")] * 2
+    results = [fastapi.testclient.TestClient(app).post("/leave") for _ in range(2)]
+    assert [(one.status_code, one.content) for one in results] == [(204, b"")] * 2
 
 
 def test_a_route_of_fastapi_may_take_the_request(client: tenure.Client, name: str) -> None:
@@ -358,18 +360,19 @@ def test_a_route_of_fastapi_may_take_the_request(client: tenure.Client, name: st
     def pay(request: fastapi.Request) -> str:
         return request.method
 
-    answers = [fastapi.testclient.TestClient(app).post("/pay") for _ in range(2)]
-    assert [(one.status_code, one.json()) for one in answers] == [(200, "POST")] * 2
+    results = [fastapi.testclient.TestClient(app).post("/pay") for _ in range(2)]
+    assert [(one.status_code, one.json()) for one in results] == [(200, "POST")] * 2
 
 
-@pytest.mark.parametrize("who", [object, bool])
-def test_an_object_is_no_caller(client: tenure.Client, shop: Shop, who: Any) -> None:
-    """Its text contains an address, so the next try would look like another caller."""
+@pytest.mark.parametrize("make_caller", [object, bool])
+def test_an_object_is_not_a_caller(client: tenure.Client, shop: Shop, make_caller: Any) -> None:
+    """An object's text contains its address, so a retry would appear to come from another
+    caller."""
     app = flask.Flask("shop")
     app.testing = True
 
     @app.post("/pay")
-    @client.idempotent(key=lambda request: "1", caller=lambda request: who())
+    @client.idempotent(key=lambda request: "1", caller=lambda request: make_caller())
     def pay() -> Any:
         return shop.pay("card")
 
@@ -385,12 +388,12 @@ def test_streams_and_files_are_replayed(pay: Send, shop: Shop, kind: str) -> Non
     assert (again.body, is_replay(again), shop.paid) == (first.body, True, [kind])
 
 
-def test_what_is_too_large_is_told(pay: Send, shop: Shop) -> None:
+def test_a_too_large_response_is_reported(pay: Send, shop: Shop) -> None:
     assert len(pay("large").body) > 300_000
     assert (pay("large").status, shop.paid) == (409, ["large"])
 
 
-def test_a_second_request_is_told_that_the_first_one_runs(pay: Send, shop: Shop) -> None:
+def test_a_second_request_is_refused_while_the_first_runs(pay: Send, shop: Shop) -> None:
     shop.go_on.clear()
     first = threading.Thread(target=pay)
     first.start()
@@ -441,12 +444,12 @@ def test_a_body_may_have_16_mib(pay: Send, shop: Shop) -> None:
     assert shop.paid == ["card"]
 
 
-def test_a_handler_says_itself_what_its_answer_means(pay: Send, shop: Shop) -> None:
-    answers = [pay(kind) for kind in ("final", "final", "retryable", "retryable")]
-    assert [one.status for one in answers] == [500] * 4
-    assert [is_replay(one) for one in answers] == [False, True, False, False]
+def test_a_handler_can_set_the_outcome_of_its_response(pay: Send, shop: Shop) -> None:
+    results = [pay(kind) for kind in ("final", "final", "retryable", "retryable")]
+    assert [one.status for one in results] == [500] * 4
+    assert [is_replay(one) for one in results] == [False, True, False, False]
     assert shop.paid == ["final", "retryable", "retryable"]
-    assert not any("outcome" in name.lower() for one in answers for name in one.headers)
+    assert not any("outcome" in name.lower() for one in results for name in one.headers)
 
 
 @pytest.mark.parametrize("headers", [{}, {"X-Read": "1"}], ids=["", "read before"])
@@ -619,7 +622,7 @@ def test_unit_tests_can_call_handlers_directly(
         assert json.loads(view(django.test.RequestFactory().post("/a")).content) == {"payment": 1}
         with flask.Flask("shop").test_request_context("/b", method="POST"):
             assert flask.make_response(handler("flask")).json == {"payment": 2}
-    # A function of FastAPI has no request then.
+    # When called directly, a FastAPI handler has no request.
     assert handler("fastapi") == {"payment": 3}
 
 

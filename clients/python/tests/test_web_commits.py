@@ -44,7 +44,7 @@ def order(post: Post, customer: int) -> Response:
     try:
         return post(f"/orders/{customer}", b"{}", {"Idempotency-Key": "1"})
     except Exception:
-        return Response(500, [])  # As a server would respond.
+        return Response(500, [])  # The status that a server would send.
 
 
 def check(post: Post, count_orders: Callable[[], object]) -> None:
@@ -115,7 +115,7 @@ def test_django_with_an_async_view_in_a_transaction(idempotent: Any, entry: str)
     check(post, lambda: sql("select count(*) from orders")[0][0])
 
 
-def test_the_transaction_of_a_test_case_is_no_failed_commit(idempotent: Any) -> None:
+def test_the_transaction_of_a_test_case_is_not_a_failed_commit(idempotent: Any) -> None:
     from django.test import TestCase
 
     view = idempotent(lambda request, customer: JsonResponse({}, status=201))
@@ -279,7 +279,7 @@ def test_a_background_task_neither_delays_a_retry_nor_changes_the_outcome(
     assert [one.status for one in responses] == [201, 201, 201]
 
 
-def test_a_background_task_that_prevents_the_commit_is_no_success(
+def test_a_background_task_that_prevents_the_commit_is_not_a_success(
     idempotent: Any, engine: sqlalchemy.Engine
 ) -> None:
     """Newer versions of FastAPI end a dependency only after the background tasks."""

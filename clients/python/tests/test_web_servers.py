@@ -29,7 +29,7 @@ def serving(programs: Programs, kind: str) -> Iterator[int]:
     try:
         yield int(next(found for found in ports if found)[1])
     finally:
-        server.terminate()  # A kill would leave the worker of gunicorn behind.
+        server.terminate()  # SIGKILL would leave the gunicorn worker behind.
         server.wait(SOON)
 
 
@@ -64,14 +64,15 @@ def test_django_finishes_a_view_without_its_client(programs: Programs, name: str
         with closing(send(port, "slow", user, user)):
             until((programs.directory / "began").exists)
         (programs.directory / "began").unlink()
-        # When this is answered, the server has also noticed the disconnect.
+        # Once this request has a response, the server has also noticed the disconnect.
         send(port, "no/route", user).getresponse().close()
         (programs.directory / user).touch()
         with send(port, "slow", user).getresponse() as response:
             return response.read()
 
     with serving(programs, "django asgi") as port:
-        # Django cancels its first request all the same. That must not block the key forever.
+        # Django cancels its first request on a disconnect anyway. That must not block the key
+        # forever.
         assert re.search(b"needs-reconcile|more", retry_after_disconnect(f"{name}-first"))
         assert retry_after_disconnect(f"{name}-second").endswith(b"more\n")
 

@@ -7,6 +7,6 @@ const welcome = "insert into credit select $1, 500 where tenure_once('welcome/' 
 
 await new Client().worker("customers", { visibility: "5s", signal: stopSignal() }, async (job) => {
   await database.query(welcome, [job.text, job.id]);
-  await sleep(3000); // here it is killed
+  await sleep(3000); // the test kills it here
 });
 await database.end();

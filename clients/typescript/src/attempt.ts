@@ -1,4 +1,4 @@
-// Idempotency records: one key, one execution, and its result for every caller that asks again.
+// Idempotency records: one key, one execution, and its result for every later caller.
 //
 // The first caller that begins a key gets an attempt, and does the work. Callers that begin it
 // meanwhile wait or get an `InFlightError`, and later ones get the result. Heartbeats extend the
@@ -13,8 +13,8 @@ import { idle, sleep } from "./signals.js";
 
 /** Servers do not store longer bodies, only their size and digest. */
 export const BODY_BYTES_MAX = 256 << 10;
-/** The longest pause between two questions whether the work of another caller has ended. */
-const ASK_EVERY_MS = 1000;
+/** The longest pause between two polls while another caller does the work. */
+const POLL_EVERY_MS = 1000;
 
 interface RecordName {
   scope?: string;
@@ -37,13 +37,14 @@ export interface Replay {
   first_seen_ms: string;
 }
 
-type Begun =
+type BeginResponse =
   | { granted: Granted }
   | { replay: Replay }
   | { in_flight: { attempt: string; attempt_no: number; retry_after_ms: string } };
 
 /**
- * Begins a key. While another caller does the work, it waits, and then throws an `InFlightError`.
+ * Starts an attempt for a key, or returns the stored result. While another caller does the work, it
+ * waits for up to `waitMs`, and then throws an `InFlightError`.
  */
 export async function begin(
   calls: Calls,
@@ -65,21 +66,21 @@ export async function begin(
       const facts = { name: name.key, attempt, attempt_no: `${attempt_no}` };
       throw refused({ code: "IN_FLIGHT", detail, facts, outcome: "none", retryable: true, retry_after_ms });
     }
-    await sleep(Math.min(Number(retry_after_ms), ASK_EVERY_MS), signal);
+    await sleep(Math.min(Number(retry_after_ms), POLL_EVERY_MS), signal);
   }
 }
 
-async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?: AbortSignal): Promise<Begun> {
+async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?: AbortSignal): Promise<BeginResponse> {
   signal?.throwIfAborted();
   const id = calls.changeId();
   const body = { request: id.meta, ...name, ...settings };
-  const call = (options?: CallOptions) => calls.repeat<Begun>("/v1/idempotency:begin", body, options);
+  const call = (options?: CallOptions) => calls.repeat<BeginResponse>("/v1/idempotency:begin", body, options);
   const undo = async () => {
-    // The same request again returns what the first try did.
+    // Repeating the request with the same id returns the response to the first try.
     const begun = await call();
     if (!("granted" in begun)) return;
     const { attempt } = begun.granted;
-    await calls.insist("/v1/idempotency:fail", { ...name, attempt, nothing_ran: true });
+    await calls.deliver("/v1/idempotency:fail", { ...name, attempt, nothing_ran: true });
   };
   let undone = Promise.resolve();
   try {
@@ -93,11 +94,11 @@ async function beginOnce(calls: Calls, name: RecordName, settings: Body, signal?
   }
 }
 
-/** The right to do the work of a key now. */
+/** One execution of the work for a key. */
 export class Attempt {
   /**
-   * Send it to other systems, so that they can detect a second attempt. It is the same for every
-   * attempt at this work, and no other work has it.
+   * Send this key to other systems, so that they can detect a second attempt. It is the same for
+   * every attempt at this work, and no other work has it.
    */
   readonly effectKey: string;
   /** The fencing token, larger than that of every earlier attempt. */
@@ -111,7 +112,7 @@ export class Attempt {
   /** Ends the heartbeats. Most work ends before the first one. */
   #beats: AbortController | undefined;
 
-  /** @internal `sent` is when the first try of its begin was sent. */
+  /** @internal `sent` is when the first try of the begin call was sent. */
   constructor(calls: Calls, name: RecordName, granted: Granted, sent: number) {
     this.effectKey = granted.effect_key;
     this.token = Number(granted.attempt);
@@ -130,10 +131,13 @@ export class Attempt {
 
   /** Whether another attempt may do the work by now. Reads the clock. */
   get isLost(): boolean {
-    return this.#lease.why() !== undefined;
+    return this.#lease.lostReason() !== undefined;
   }
 
-  /** Throws a `LostError` if it is lost. Reads the clock, so it is right even after a pause. */
+  /**
+   * Throws a `LostError` if the attempt is lost. Reads the clock, so it is correct even after a
+   * pause.
+   */
   check(): void {
     this.#lease.check();
   }
@@ -146,26 +150,26 @@ export class Attempt {
   }
 
   /**
-   * @internal Ends it without a result: it may be tried again, it never ran, or its outcome is
-   * unknown.
+   * @internal Ends the attempt without a result: the work may be retried, never ran, or has an
+   * unknown outcome.
    */
-  fail(how: "retryable" | "nothing_ran" | "unknown", isOfUse?: () => boolean): Promise<void> {
-    return this.#settle("fail", { [how]: true }, isOfUse);
+  fail(how: "retryable" | "nothing_ran" | "unknown", shouldRetry?: () => boolean): Promise<void> {
+    return this.#settle("fail", { [how]: true }, shouldRetry);
   }
 
   /**
-   * @internal Stops the heartbeats. If it has no result before its lease expires, it counts as
-   * dead.
+   * @internal Stops the heartbeats. An attempt without a result counts as dead when its lease
+   * expires.
    */
-  leave(why = "it has ended"): void {
-    this.#lease.end(why);
+  leave(reason = "it has ended"): void {
+    this.#lease.end(reason);
     this.#hasLeft = true;
     this.#beats?.abort();
   }
 
-  async #settle(verb: string, how: Body, isOfUse?: () => boolean): Promise<void> {
+  async #settle(verb: string, how: Body, shouldRetry?: () => boolean): Promise<void> {
     try {
-      await this.#calls.insist(`/v1/idempotency:${verb}`, Object.assign(how, this.#name), isOfUse);
+      await this.#calls.deliver(`/v1/idempotency:${verb}`, Object.assign(how, this.#name), shouldRetry);
     } finally {
       this.leave();
     }
@@ -173,8 +177,8 @@ export class Attempt {
 
   async #keep(ttlMs: number): Promise<void> {
     await this.#lease.keep((tryMs) => this.#beat(tryMs));
-    // Its lease may have expired. But unless another attempt has replaced it, a heartbeat shows
-    // everyone that the work is still running.
+    // The lease may have expired locally. Keep sending heartbeats: unless another attempt has
+    // replaced this one, they show that the work is still running.
     while (!this.#hasLeft) {
       await this.#beat(ttlMs / 6);
       await idle(ttlMs / 3, this.#beats?.signal).catch(() => {});

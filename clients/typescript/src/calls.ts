@@ -1,10 +1,10 @@
-// Calls of the HTTP API, retried until a server answers.
+// Calls of the HTTP API, retried until a server responds.
 //
 // All tries of a change have the same request id, so it happens at most once. If it was sent but
-// never answered, it ends with an `UnknownError`, and if it was never sent, with an
+// got no response, it ends with an `UnknownError`, and if it was never sent, with an
 // `UnavailableError`. No call is retried for more than five minutes, because servers forget the
 // response to a change after ten. A wait consists of many short calls with one id, and so keeps its
-// place in the queue.
+// position in the queue.
 //
 // A caller that repeats a failed call makes a new request with a new id.
 
@@ -23,11 +23,11 @@ import {
   UnavailableError,
   UnknownError,
 } from "./errors.js";
-import { Numbers, type RequestId } from "./requests.js";
+import { IdAllocator, type RequestId } from "./requests.js";
 import { idle, isStopping, link, sleep } from "./signals.js";
-import { type Answer, type Exchange, type Lane, Server, Silence, type TlsOptions } from "./transport.js";
+import { type ApiResponse, type Exchange, type Lane, Server, NoResponseError, type TlsOptions } from "./transport.js";
 
-/** Where the servers are, and who calls. Missing options come from the environment. */
+/** The endpoints and credentials of a client. Missing options are read from the environment. */
 export interface ClientOptions {
   /** `host:port`, optionally with `http://` or `https://`. Default: `TENURE_ENDPOINTS`. */
   endpoints?: string | readonly string[] | undefined;
@@ -55,21 +55,27 @@ const PAUSE_MAX_MS = 500;
 const WAIT_CALL_MS = 20_000;
 /** How many tries of a renewal can be open at once. */
 const RENEWAL_TRIES = 4;
-/** How many newer waits can follow the oldest open one. Servers store that many responses. */
+/**
+ * How far a series of wait ids may advance past its oldest open wait. Servers store that many
+ * responses.
+ */
 const WAITS_SPAN = 64;
 const CHANGES_SPAN = 1000;
-/** How long each call may take that releases something while the process is stopping. */
+/** The timeout of each call that releases a resource while the process is stopping. */
 const STOP_MS = 400;
-/** How long a new client waits for the responses of all servers, unless most of them agree. */
+/**
+ * How long a new client waits for every server to report its cluster id, unless a majority agrees
+ * sooner.
+ */
 const CHOOSE_MS = 1000;
-/** Every member answers this read at once. Its response contains the id of the cluster. */
-const [WHOSE, ANYTHING] = ["/v1/locks:get", { name: "-", stale: true }];
+/** A read that every member serves at once. Its response contains the id of the cluster. */
+const [PROBE_PATH, PROBE_BODY] = ["/v1/locks:get", { name: "-", stale: true }];
 const CLOSED = "this client is closed";
 const SPLIT =
   "two clusters have two owners of one lock. Stop that member and add it with `tenure member replace`. " +
   "If the whole cluster is new, restart this program";
 /** Calls about the whole cluster, which have no namespace. */
-const OF_ALL = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
+const CLUSTER_WIDE = /^\/v1\/(access|members|namespaces|roles|status|users)\b/;
 /** Calls that may be part of a batch, which is as slow as its slowest call. */
 const QUICK = new Set(
   `kv:get kv:put kv:delete txn:run sessions:end locks:acquire locks:release locks:publish locks:get
@@ -81,9 +87,13 @@ const QUICK = new Set(
 );
 
 export interface CallOptions {
-  /** When this is aborted, the call throws its reason. A change may still happen. */
+  /**
+   * When this signal is aborted, the call throws the signal's reason. A change may still happen.
+   */
   signal?: AbortSignal | undefined;
-  /** @internal How long it may take with all its tries. Default: the `timeout` of the client. */
+  /**
+   * @internal How long the call may take with all its tries. Default: the `timeout` of the client.
+   */
   timeoutMs?: number | undefined;
   /** @internal With `false`, each server is tried only once. */
   retry?: boolean | undefined;
@@ -96,7 +106,7 @@ export type Body = Record<string, unknown>;
  * Handles the response to a renewal that was sent at `sent`, or its error. Returns whether it
  * renewed.
  */
-type OnRenewal<T> = (answer: T | undefined, error: unknown, sent: number) => boolean;
+type OnRenewal<T> = (response: T | undefined, error: unknown, sent: number) => boolean;
 
 interface Plan extends CallOptions {
   changes: boolean;
@@ -107,12 +117,12 @@ interface Plan extends CallOptions {
   tryMs: number;
 }
 
-/** Set by `tenure-client/testing` during a test. */
+/** The redirection of all clients to a test's server, set by `tenure-client/testing`. */
 interface Redirection {
   endpoint: string;
-  /** Everything that was created during the test. */
+  /** The `Calls` objects that were created during the test. */
   created: Set<Calls>;
-  /** What older clients use instead of their own calls. */
+  /** The replacement for each `Calls` object that existed before the test. */
   substitutes: Map<Calls, Calls>;
 }
 
@@ -122,9 +132,9 @@ export class Calls {
   readonly timeoutMs: number;
   readonly #servers: Server[];
   readonly #namespace: string | undefined;
-  readonly #changes = new Numbers(CHANGES_SPAN);
-  readonly #waits = new Numbers(WAITS_SPAN);
-  /** The server that answered last. */
+  readonly #changes = new IdAllocator(CHANGES_SPAN);
+  readonly #waits = new IdAllocator(WAITS_SPAN);
+  /** The index of the server that responded last. */
   #current = 0;
   /** The id of the cluster that this client uses. */
   #cluster: string | undefined;
@@ -153,9 +163,9 @@ export class Calls {
   }
 
   /**
-   * What new work must use: this object, unless a test has redirected it. The work keeps the
-   * result, so a worker or a renewal that outlives its test never continues at the client's real
-   * server.
+   * The `Calls` object for new work: this one, unless a test has redirected it. The work keeps
+   * using the returned object, so a worker or a renewal that outlives its test never reaches the
+   * client's real server.
    */
   get active(): Calls {
     if (redirection === undefined || redirection.created.has(this)) return this;
@@ -179,7 +189,7 @@ export class Calls {
   async change<T>(path: string, body: Body, options: CallOptions = {}): Promise<T> {
     const id = waitMs(body) > 0 ? this.waitId() : this.changeId();
     try {
-      // Adding a field after a spread takes twice as long.
+      // Use `Object.assign`, because adding a field after a spread takes twice as long.
       return await this.repeat(path, Object.assign({}, body, { request: id.meta }), options);
     } finally {
       id.close();
@@ -187,15 +197,15 @@ export class Calls {
   }
 
   /**
-   * How long a stopping worker waits for a server. A job that is delivered after that stays leased
-   * for its visibility, so a longer timeout extends it.
+   * How long a stopping worker waits for a server. A job that is delivered later stays leased until
+   * its visibility timeout, so a longer client timeout extends the wait.
    */
   get workerStopMs(): number {
     return Math.max(STOP_MS, this.timeoutMs / 10);
   }
 
-  /** Releases something. This takes only a moment if the process is stopping. */
-  giveBack<T>(path: string, body: Body, isStopped = false): Promise<T> {
+  /** Makes a change that releases a resource. The timeout is short if the process is stopping. */
+  release<T>(path: string, body: Body, isStopped = false): Promise<T> {
     return this.change(path, body, isStopped || isStopping() ? { timeoutMs: STOP_MS } : {});
   }
 
@@ -205,14 +215,14 @@ export class Calls {
   }
 
   /**
-   * Reports how something ended, and retries until a server answers or `isOfUse` returns false. The
-   * report must be safe to repeat. If `stop` is aborted or the process is stopping, this takes only
-   * a moment.
+   * Reports an outcome, and retries until a server responds or `shouldRetry` returns false. The
+   * report must be safe to repeat. If `stop` is aborted or the process is stopping, it tries only
+   * briefly.
    */
-  async insist(
+  async deliver(
     path: string,
     body: Body,
-    isOfUse: () => boolean = () => true,
+    shouldRetry: () => boolean = () => true,
     stop?: AbortSignal | undefined,
   ): Promise<void> {
     const until = notAfterNow() + RETRY_MAX_MS;
@@ -222,25 +232,25 @@ export class Calls {
       try {
         return await this.repeat(path, body, { signal: stop });
       } catch (error) {
-        const isAnswer = !(error instanceof UnknownError || error instanceof UnavailableError);
-        if (!stop?.aborted && (isAnswer || this.closed.aborted || !isOfUse() || bootTime() > until)) throw error;
+        const isResponse = !(error instanceof UnknownError || error instanceof UnavailableError);
+        if (!stop?.aborted && (isResponse || this.closed.aborted || !shouldRetry() || bootTime() > until)) throw error;
         if (error instanceof RefusedError) throw error;
       }
       await sleep(PAUSE_MAX_MS, stop).catch(() => {});
     }
   }
 
-  /** The id of a change. The caller has to close it. */
+  /** Allocates the request id of a change. The caller must close it. */
   changeId(): RequestId {
     return this.#changes.next();
   }
 
-  /** The same for a wait. Close it when no grant can be missed any more. */
+  /** Allocates the request id of a wait. Close it when no grant can be missed any more. */
   waitId(): RequestId {
     return this.#waits.next();
   }
 
-  /** One try at one server. If it does not answer, later calls use the next server. */
+  /** Makes one try at one server. If that server does not respond, later calls use the next one. */
   async once<T>(lane: Lane, path: string, body: Body, timeoutMs: number, signal?: AbortSignal): Promise<T> {
     const at = this.#current;
     try {
@@ -254,8 +264,9 @@ export class Calls {
   }
 
   /**
-   * One try of a renewal. Returns whether it renewed within `tryMs`. A later response still counts,
-   * from the time when its request was sent: on a busy machine, all of them may take that long.
+   * Makes one try of a renewal, and returns whether it succeeded within `tryMs`. A later response
+   * still renews the lease, from the time its request was sent: on a busy machine, all responses
+   * may be that slow.
    */
   async renew<T>(
     path: string,
@@ -266,22 +277,22 @@ export class Calls {
   ): Promise<boolean> {
     const at = this.#current;
     const sent = notAfterNow();
-    const answered = this.once<T>("renewals", path, body, RENEWAL_TRIES * tryMs, signal)
+    const renewed = this.once<T>("renewals", path, body, RENEWAL_TRIES * tryMs, signal)
       .then(
-        (answer) => onRenewal(answer, undefined, sent),
+        (response) => onRenewal(response, undefined, sent),
         (error: unknown) => onRenewal(undefined, error, sent),
       )
       // A malformed response renews nothing. If its error were not handled, the process would exit.
       .catch(() => false);
-    const answer = new AbortController();
-    const late = idle(tryMs, answer.signal).then(
+    const responded = new AbortController();
+    const late = idle(tryMs, responded.signal).then(
       () => {
         this.#next(at);
         return false;
       },
-      () => answered,
+      () => renewed,
     );
-    void answered.finally(() => answer.abort());
+    void renewed.finally(() => responded.abort());
     return late;
   }
 
@@ -289,24 +300,24 @@ export class Calls {
   async *lines<T>(path: string, body: Body, silenceMs: number, signal: AbortSignal): AsyncGenerator<T> {
     const at = this.#current;
     const over = new AbortController();
-    const give = () => over.abort(new Silence("the stream is silent", true));
-    const patience = setTimeout(give, silenceMs).unref();
+    const onSilence = () => over.abort(new NoResponseError("the stream is silent", true));
+    const silenceTimer = setTimeout(onSilence, silenceMs).unref();
     const unlink = link(over, signal);
     try {
-      // A stream does not contain the id of its cluster. With a single address, that does not
-      // matter.
+      // A stream does not contain its cluster's id, so check the id with a separate read. A single
+      // endpoint needs no check.
       if (this.#servers.length > 1) {
-        await this.#send(at, WHOSE, this.#request("calls", WHOSE, ANYTHING, CHOOSE_MS, over.signal));
+        await this.#send(at, PROBE_PATH, this.#request("calls", PROBE_PATH, PROBE_BODY, CHOOSE_MS, over.signal));
       }
       const stream = new PassThrough({ encoding: "utf8" });
-      const what = this.#request("waits", path, body, Infinity, over.signal);
-      const answer = this.#server(at).exchange({ ...what, onStream: (part) => stream.write(part) });
+      const exchange = this.#request("waits", path, body, Infinity, over.signal);
+      const response = this.#server(at).exchange({ ...exchange, onStream: (part) => stream.write(part) });
       const end = () => stream.end();
-      answer.then(end, end);
+      response.then(end, end);
       let rest = "";
       for await (const text of stream as AsyncIterable<string>) {
         over.signal.throwIfAborted();
-        patience.refresh();
+        silenceTimer.refresh();
         const lines = (rest + text).split("\n");
         rest = lines.pop() ?? "";
         for (const line of lines) {
@@ -316,19 +327,19 @@ export class Calls {
           else throw refused("error" in message ? message.error : message);
         }
       }
-      if ((await answer).status !== 200) {
-        const result = read(path, await answer);
+      if ((await response).status !== 200) {
+        const result = read(path, await response);
         if ("problem" in result) throw refused(result.problem);
       }
     } catch (error) {
       if (signal.aborted) throw signal.reason;
-      const broken = error instanceof TenureError ? error : new Silence((error as Error).message, true);
+      const broken = error instanceof TenureError ? error : new NoResponseError((error as Error).message, true);
       this.#leave(at, broken);
       throw broken;
     } finally {
-      clearTimeout(patience);
+      clearTimeout(silenceTimer);
       unlink();
-      // Even if the caller stopped reading.
+      // Close the stream, even if the caller stopped reading early.
       over.abort();
     }
   }
@@ -338,18 +349,18 @@ export class Calls {
     for (const server of this.#servers) server.close(CLOSED);
   }
 
-  /** The wait that the body asks for is added to the time for a call. */
+  /** Plans the deadline and the tries of a call. Any wait in `body` is added to the timeout. */
   #plan(changes: boolean, body: Body, { signal, retry, timeoutMs = this.timeoutMs }: CallOptions): Plan {
     const wait = waitMs(body);
     const until = notAfterNow() + wait + timeoutMs;
     if (wait > 0) return { changes, lane: "waits", until, tryMs: WAIT_CALL_MS + this.timeoutMs, signal, retry };
-    // There is time for three tries, so that one silent server does not use it up.
+    // Leave time for three tries, so that one unresponsive server does not use up the timeout.
     return { changes, lane: "calls", until, tryMs: Math.max(this.timeoutMs / 3, 300), signal, retry };
   }
 
   async #run<T>(path: string, body: Body, plan: Plan): Promise<T> {
-    const what = path.slice("/v1/".length);
-    let [isSent, why, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
+    const call = path.slice("/v1/".length);
+    let [isSent, reason, pause, silent] = [false, "no response in time", PAUSE_MIN_MS, 0];
     // The first try begins at once, so it does not need an exact clock.
     let left = plan.until - notAfterNow();
     while (left > 0 && !this.closed.aborted) {
@@ -362,18 +373,18 @@ export class Calls {
         const result = await this.#send<T>(at, path, request);
         if ("value" in result) return result.value;
         const { problem } = result;
-        why = problem.detail;
+        reason = problem.detail;
         if (problem.code === "TIMEOUT" && plan.lane === "waits") {
           // One of the short calls of a wait has ended, and the next one continues it.
           left = plan.until - bootTime();
           continue;
         }
         if (problem.code !== "NO_QUORUM" && problem.code !== "TIMEOUT") {
-          // A server may return these before it checks whether it knows the request id.
+          // A server may return these codes before it checks whether it has seen the request id.
           const isUnclear = ["SESSION_EXPIRED", "RATE_LIMITED", "QUOTA"].includes(problem.code);
           const error = refused(problem);
           if (plan.changes && ((isSent && isUnclear) || problem.outcome === "unknown")) {
-            throw new UnknownError(what, why, { cause: error });
+            throw new UnknownError(call, reason, { cause: error });
           }
           throw error;
         }
@@ -381,20 +392,20 @@ export class Calls {
         again = Number(problem.retry_after_ms);
         this.#next(at);
       } catch (error) {
-        if (!(error instanceof Silence)) throw error;
+        if (!(error instanceof NoResponseError)) throw error;
         isSent ||= error.sent;
-        // A wrong cluster explains more than a server that does not answer.
-        if (!why.endsWith(SPLIT)) why = `${this.#server(at).address}: ${error.message}`;
+        // Keep an earlier wrong-cluster error, which is more useful than a missing response.
+        if (!reason.endsWith(SPLIT)) reason = `${this.#server(at).address}: ${error.message}`;
         this.#next(at);
-        // This is the only server.
-        if (this.#servers.length === 1 && why.endsWith(SPLIT)) break;
+        // The only server belongs to another cluster, so a retry cannot succeed.
+        if (this.#servers.length === 1 && reason.endsWith(SPLIT)) break;
       }
       left = plan.until - bootTime();
       silent += 1;
       // All servers are tried once before the first pause.
       if (silent < this.#servers.length) continue;
       if (plan.retry === false) break;
-      // Up to a quarter less, so that clients that failed together do not retry together.
+      // Add jitter of up to 25 %, so that clients that failed together do not retry together.
       const time = Math.max(pause, again) * (1 - randomInt(250) / 1000);
       // A try without enough time would turn a known outcome into an unknown one.
       const least = isSent && plan.changes ? 0 : this.timeoutMs / 10;
@@ -403,9 +414,9 @@ export class Calls {
       pause = Math.min(pause * 2, PAUSE_MAX_MS);
       left = plan.until - bootTime();
     }
-    if (this.closed.aborted) why = CLOSED;
-    if (isSent && plan.changes) throw new UnknownError(what, why);
-    throw new UnavailableError(what, why);
+    if (this.closed.aborted) reason = CLOSED;
+    if (isSent && plan.changes) throw new UnknownError(call, reason);
+    throw new UnavailableError(call, reason);
   }
 
   async #send<T>(at: number, path: string, request: Exchange) {
@@ -422,28 +433,28 @@ export class Calls {
     return result;
   }
 
-  /** Ignores the responses of another cluster: the call has not reached this one. */
+  /** Throws if a response is from another cluster, because the call has then not reached ours. */
   #check(cluster: string | undefined): void {
     if (cluster === undefined) return;
     this.#cluster ??= cluster;
     if (cluster === this.#cluster) return;
-    // A single server has lost its data, and made the change in its new cluster.
+    // If the only server has lost its data, it has still applied the change, in its new cluster.
     const isReplaced = this.#servers.length === 1;
-    throw new Silence(`it serves another cluster (${cluster}, and not ${this.#cluster}): ${SPLIT}`, isReplaced);
+    throw new NoResponseError(`it serves another cluster (${cluster}, and not ${this.#cluster}): ${SPLIT}`, isReplaced);
   }
 
   /**
    * Chooses the cluster of this client before its first call. A member that lost its data may have
-   * created a cluster of its own, so the cluster that most servers belong to counts, not that of
-   * the first response. If no server answers in time, the first later response decides.
+   * created a cluster of its own, so the client chooses the cluster that most servers belong to,
+   * not the first to respond. If no server responds in time, the first later response decides.
    */
   async #choose(timeoutMs: number, signal: AbortSignal | undefined): Promise<void> {
     const votes = new Map<string, number>();
-    const request = this.#request("calls", WHOSE, ANYTHING, timeoutMs, signal);
+    const request = this.#request("calls", PROBE_PATH, PROBE_BODY, timeoutMs, signal);
     await new Promise<void>((resolve) => {
       const votesOfAll = this.#servers.map(async (server) => {
-        const answer = server.exchange(request).then((answer) => clusterOf(read(WHOSE, answer)));
-        const cluster = await answer.catch(() => undefined);
+        const clusterId = server.exchange(request).then((response) => clusterOf(read(PROBE_PATH, response)));
+        const cluster = await clusterId.catch(() => undefined);
         if (cluster === undefined) return;
         votes.set(cluster, (votes.get(cluster) ?? 0) + 1);
         if ((votes.get(cluster) ?? 0) > this.#servers.length / 2) resolve();
@@ -452,17 +463,17 @@ export class Calls {
     });
     const [most, next] = [...votes].sort(([, a], [, b]) => b - a);
     if (most && most[1] === next?.[1]) {
-      throw new Silence(`the endpoints serve clusters ${most[0]} and ${next[0]}: ${SPLIT}`, false);
+      throw new NoResponseError(`the endpoints serve clusters ${most[0]} and ${next[0]}: ${SPLIT}`, false);
     }
     this.#cluster ??= most?.[0];
   }
 
   #request(lane: Lane, path: string, body: Body, timeoutMs: number, signal: AbortSignal | undefined): Exchange {
-    if (this.closed.aborted) throw new Silence(CLOSED, false);
+    if (this.closed.aborted) throw new NoResponseError(CLOSED, false);
     if (/[^!-~]/.test(path)) throw new InvalidError(`${JSON.stringify(path)}: use encodeURIComponent for names`);
-    const named = this.#namespace && !OF_ALL.test(path) ? { ...body, namespace: this.#namespace } : body;
+    const named = this.#namespace && !CLUSTER_WIDE.test(path) ? { ...body, namespace: this.#namespace } : body;
     if (path.includes(":")) return { lane, path, body: JSON.stringify(named), timeoutMs, signal, mayBatch: false };
-    // Lists and single things are read with GET, which has no body.
+    // List and get paths use GET, which has no body.
     const query = new URLSearchParams();
     for (const [name, value] of Object.entries(named)) {
       for (const one of [value].flat()) if (one !== undefined) query.append(name, String(one));
@@ -482,7 +493,7 @@ export class Calls {
   }
 
   #leave(at: number, error: unknown): void {
-    const cannotServe = error instanceof Silence || (error as { code?: string }).code === "NO_QUORUM";
+    const cannotServe = error instanceof NoResponseError || (error as { code?: string }).code === "NO_QUORUM";
     if (cannotServe) this.#next(at);
   }
 }
@@ -493,20 +504,20 @@ function waitMs({ wait_ms, forever }: Body): number {
 
 /** The id of the cluster that sent a response, if it contains one. */
 function clusterOf(result: { value: unknown } | { problem: unknown }): string | undefined {
-  const answer = "value" in result ? result.value : result.problem;
-  const id = (answer as { header?: { cluster_id?: string } }).header?.cluster_id;
+  const response = "value" in result ? result.value : result.problem;
+  const id = (response as { header?: { cluster_id?: string } }).header?.cluster_id;
   return id === "0" ? undefined : id;
 }
 
-function read<T>(path: string, { status, json }: Answer): { value: T } | { problem: Problem } {
+function read<T>(path: string, { status, json }: ApiResponse): { value: T } | { problem: Problem } {
   if (typeof json === "object" && json !== null) {
-    // The maintenance page of a proxy may be JSON, too. Only answers about the cluster have no
-    // header.
-    if (status < 400 && ("header" in json || OF_ALL.test(path))) return { value: json as T };
+    // A proxy's maintenance page may be JSON too, so require Tenure's header. Only responses to
+    // cluster-wide calls lack it.
+    if (status < 400 && ("header" in json || CLUSTER_WIDE.test(path))) return { value: json as T };
     if (typeof json.facts === "object") return { problem: json as Problem };
   }
-  // For example, a proxy got no response from its server.
-  throw new Silence(`the response does not come from a server of Tenure (status ${status})`, true);
+  // The response is not from Tenure: for example, a proxy could not reach its server.
+  throw new NoResponseError(`the response does not come from a server of Tenure (status ${status})`, true);
 }
 
 function urlOf(endpoint: string, hasTls: boolean): URL {
@@ -526,7 +537,7 @@ function tlsOf(env: NodeJS.ProcessEnv): TlsOptions | undefined {
 
 function authorization(options: ClientOptions, env: NodeJS.ProcessEnv): string | undefined {
   if (/[^ -~]/.test(options.token ?? "")) throw new InvalidError("token: it has a line break or an invalid character");
-  // `TENURE_TOKEN` is not a login, but the fencing token of the work.
+  // `TENURE_TOKEN` is not read here, because it is a fencing token and not a login token.
   if (options.token !== undefined) return `Bearer ${options.token}`;
   const user = options.user ?? env["TENURE_USER"];
   if (!user) return undefined;

@@ -1,10 +1,10 @@
-// The client: one method for each thing that Tenure does. Most of them are implemented in a module
+// The client, with one method for each feature of Tenure. Most methods are implemented in a module
 // of the same name.
 
 import type { Attempt } from "./attempt.js";
 import { type Body, type CallOptions, Calls, type ClientOptions } from "./calls.js";
 import { ConflictError, InvalidError, named, NotFoundError } from "./errors.js";
-import { type Held, lock, type LockOptions, under } from "./held.js";
+import { type LockGuard, lock, type LockOptions, withLock } from "./lock.js";
 import {
   content,
   type Entry,
@@ -24,7 +24,7 @@ import { Settings, type SettingsOptions } from "./settings.js";
 import { sleep } from "./signals.js";
 import { type Transaction, type TransactionResult, wire } from "./transaction.js";
 
-/** How often an update is tried. If that is not enough, use a lock. */
+/** How many times `update` tries. A key with more contention needs a lock. */
 const UPDATE_TRIES = 100;
 
 /**
@@ -49,30 +49,30 @@ export class Client {
    *
    * Without `work` it returns the lock, for `await using` or `release()`.
    */
-  lock<T>(name: string, options: LockOptions, work: (held: Held) => T | Promise<T>): Promise<T>;
-  lock<T>(name: string, work: (held: Held) => T | Promise<T>): Promise<T>;
-  lock(name: string, options?: LockOptions): Promise<Held>;
-  async lock<T>(name: string, ...rest: Rest<LockOptions, Held, T>): Promise<T | Held> {
+  lock<T>(name: string, options: LockOptions, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
+  lock<T>(name: string, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
+  lock(name: string, options?: LockOptions): Promise<LockGuard>;
+  async lock<T>(name: string, ...rest: Rest<LockOptions, LockGuard, T>): Promise<T | LockGuard> {
     const [options, work] = split(rest);
     const held = await named("lock", lock(this.#calls, name, options));
-    return work ? under(held, work) : held;
+    return work ? withLock(held, work) : held;
   }
 
   /**
-   * Waits until this process leads, and runs `work` while it does. The leader is the holder of the
-   * lock `name`, so everything else is as for `lock`.
+   * Waits until this process is the leader, and then runs `work`. The leader is the holder of the
+   * lock `name`, so everything else works as for `lock`.
    */
-  leader<T>(name: string, options: LockOptions, work: (held: Held) => T | Promise<T>): Promise<T>;
-  leader<T>(name: string, work: (held: Held) => T | Promise<T>): Promise<T>;
-  leader(name: string, options?: LockOptions): Promise<Held>;
-  async leader<T>(name: string, ...rest: Rest<LockOptions, Held, T>): Promise<T | Held> {
+  leader<T>(name: string, options: LockOptions, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
+  leader<T>(name: string, work: (held: LockGuard) => T | Promise<T>): Promise<T>;
+  leader(name: string, options?: LockOptions): Promise<LockGuard>;
+  async leader<T>(name: string, ...rest: Rest<LockOptions, LockGuard, T>): Promise<T | LockGuard> {
     const [options, work] = split(rest);
     const held = await named("leader", lock(this.#calls, name, { ...options, wait: options.wait ?? Infinity }));
-    return work ? under(held, work) : held;
+    return work ? withLock(held, work) : held;
   }
 
   /** The value that the leader publishes, and its token, which is larger for each new leader. */
-  async whoLeads(name: string, options?: CallOptions): Promise<{ value: string; token: number } | undefined> {
+  async getLeader(name: string, options?: CallOptions): Promise<{ value: string; token: number } | undefined> {
     type Got = { lock: { holders: { value: string; token: string; depth: number }[] } };
     const body = { name, waiters_limit: 1, events_limit: 0 };
     const { holders } = (await this.#calls.read<Got>("/v1/locks:get", body, options)).lock;
@@ -149,8 +149,8 @@ export class Client {
    * every caller. If `work` throws, it counts as not done, and the next caller does it. If it may
    * have been done, as after a timeout, throw an `UnknownError`: then `onDeath` decides.
    *
-   * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored under
-   * the key, as `tenure once` does for a command, this throws a `FailedError`.
+   * A result is bytes, or up to 256 KiB of anything that JSON can hold. If a failure is stored
+   * under the key, as `tenure once` does for a command, this throws a `FailedError`.
    */
   once<T>(key: IdempotencyKey, options: OnceOptions, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
   once<T>(key: IdempotencyKey, work: (attempt: Attempt) => T | Promise<T>): Promise<Once<T>>;
@@ -184,12 +184,14 @@ export class Client {
     return work(this.#calls, queue, options, required(handler));
   }
 
-  /** Follows published settings. `SettingsOptions` says what happens while no server answers. */
+  /**
+   * Follows published settings. `SettingsOptions` describes what happens while no server responds.
+   */
   settings<T = any>(name: string, options: SettingsOptions<T> = {}): Promise<Settings<T>> {
     return Settings.open(this.#calls, name, options);
   }
 
-  /** A counter. It does not have to exist. */
+  /** Returns a counter. Its first change creates it. */
   counter(name: string): Counter {
     return new Counter(this.#calls, name);
   }
@@ -201,14 +203,14 @@ export class Client {
     return Number((await this.#calls.change<{ first: string }>("/v1/sequences:next", body, { signal })).first);
   }
 
-  /** A number of equal things that can be reserved, such as seats. */
+  /** Returns a pool of identical units that can be reserved, such as seats. */
   pool(name: string): Pool {
     return new Pool(this.#calls, name);
   }
 
   /**
-   * Reserves a part of a pool while `work` runs, and keeps it when `work` has ended. If `work`
-   * throws, the part is free again. Without `work` it returns the reservation.
+   * Reserves units of a pool while `work` runs, and confirms the reservation when `work` returns.
+   * If `work` throws, the units are released. Without `work`, it returns the reservation.
    */
   reserve<T>(pool: string, options: ReserveOptions, work: (it: Reservation) => T | Promise<T>): Promise<T>;
   reserve<T>(pool: string, work: (it: Reservation) => T | Promise<T>): Promise<T>;
@@ -233,13 +235,17 @@ export class Client {
   }
 
   /**
-   * The same for a call that only reads, such as `read("locks:get", { name })` or `read("queues")`.
+   * Makes any other call of the HTTP API that only reads, such as `read("locks:get", { name })` or
+   * `read("queues")`.
    */
   read<T = unknown>(call: string, body: Body = {}, options?: CallOptions): Promise<T> {
     return this.#calls.read(`/v1/${call}`, body, options);
   }
 
-  /** Closes all connections. Later calls fail, workers stop, and what it holds ends with its TTL. */
+  /**
+   * Closes all connections. Later calls fail, workers stop, and everything that the client holds
+   * expires with its TTL.
+   */
   close(): void {
     this.#calls.close();
   }

@@ -4,13 +4,13 @@
 // `performance.now()` and timers stop during a suspension. `os.uptime()` does not, but has steps of
 // 10 ms. On macOS and Windows, `performance.now()` does not stop either.
 //
-// `bootTime()` never goes back, and is at most 10 ms behind. Timers can run late, so code that
+// `bootTime()` never decreases, and is at most 10 ms behind. Timers can run late, so code that
 // needs to know the time has to read the clock.
 
 import os from "node:os";
 import { performance } from "node:perf_hooks";
 
-/** By how much `performance.now()` is behind the time since boot, as far as is known. */
+/** The largest known difference between the time since boot and `performance.now()`. */
 let ahead = 0;
 
 /** Milliseconds since some moment in the past, including suspensions. */

@@ -8,36 +8,41 @@ import { isIP } from "node:net";
 
 import type { Body } from "./calls.js";
 
-/** Change this name with the rules: fingerprints of different rules cannot be compared. */
+/**
+ * Change this name whenever the rules change: fingerprints of different rules cannot be compared.
+ */
 const ALGORITHM = "sha256-http-1";
 /** Fields with CSRF tokens. They are different each time a page is loaded. */
 const FORGERY_TOKENS = [
   ...["csrfmiddlewaretoken", "authenticity_token", "_token", "__RequestVerificationToken"],
   ...["_csrf", "csrf_token"],
 ];
-/** From here on, a number cannot represent every integer. */
+/** From 2^53 on, a number cannot represent every integer. */
 const EXACT_MAX = 2 ** 53;
 const DEPTH_MAX = 100;
 const SCOPE_BYTES_MAX = 1024;
 const GUEST_KEY_MIN = 16;
 const GUESTS = ["guest", "anonymous", "anonymoususer", "nobody", "visitor"];
-/** A path whose last segment is one of these is a login. */
+/** A request is a login if the last segment of its path is in this list. */
 const LOGINS = ["login", "log_in", "log-in", "logon", "wp-login", "signin", "sign_in", "sign-in", "authenticate"];
-/** Words in the URLs of login pages. Banks use `auth` in the URLs that continue a card payment. */
+/**
+ * Words in the URLs of login pages. `auth` is left out, because banks use it in URLs that continue
+ * a card payment.
+ */
 const LOGIN_PAGE = /(?<![\w-])(log[_-]?in|wp-login|sign[_-]?in|oauth2?|openid-connect)(?![\w-])/i;
-/** With one of these headers, an application may do something else for the same request. */
+/** Headers that can select a different operation for an otherwise identical request. */
 const OPERATIONS = ["x-http-method-override", "x-http-method", "x-method-override", "soapaction", "x-amz-target"];
-/** After these, nothing was done, and a retry may succeed: the key is free. */
+/** Statuses that mean that nothing was done and a retry may succeed. They free the key. */
 const RELEASED = [307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429];
 
-/** Headers that belong to one login, time, connection or trace. */
+/** Headers that are not stored, because they belong to one login, time, connection or trace. */
 export const NOT_STORED_HEADERS = [
   ...["set-cookie", "date", "content-length", "connection", "keep-alive", "te", "trailer"],
   ...["transfer-encoding", "upgrade", "proxy-authenticate", "proxy-authorization", "proxy-connection"],
   ...["traceparent", "tracestate", "x-request-id", "x-correlation-id"],
 ];
 
-/** The limits of the gate. Options change them. */
+/** The default limits, which are the same as in the gate, Tenure's idempotency proxy. */
 export const DEFAULTS = {
   max_body_bytes: 16 << 20,
   wait_ms: 10_000,
@@ -45,7 +50,7 @@ export const DEFAULTS = {
   key_retention_ms: 7 * 24 * 3_600_000,
 };
 
-// What programs with a bug send instead of a value.
+// Strings that buggy programs send when a value is missing.
 const MISSING_VALUES = ["undefined", "null", "nan"];
 const EMPTY_WORDS = ["none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"];
 const PLACEHOLDER = /\[object |^\$\w+$|\$\{.*\}|\$\(.*\)|\{\{.*\}\}|^\{.+\}$|^<.+>$|^%.+%$/i;
@@ -71,19 +76,21 @@ export function isGuest(caller: string): boolean {
 }
 
 /** Reads a key from a header, with or without quotes, or returns what is wrong with it. */
-export function keyIn(header: string): { key: string } | { why: string } {
+export function keyIn(header: string): { key: string } | { reason: string } {
   let key = header.trim();
   if (key.startsWith('"')) {
     const quoted = /^"((?:[^"\\]|\\["\\])*)"\s*(?:;.*)?$/.exec(key);
-    if (!quoted) return { why: "the key has wrong quotes" };
+    if (!quoted) return { reason: "the key has wrong quotes" };
     key = (quoted[1] ?? "").replace(/\\(.)/g, "$1");
   }
-  if (!/^[ -~]{1,255}$/.test(key)) return { why: "a key must have 1 to 255 printable ASCII characters" };
+  if (!/^[ -~]{1,255}$/.test(key)) return { reason: "a key must have 1 to 255 printable ASCII characters" };
   if (!isPlaceholder(key)) return { key };
-  return { why: "the key looks like a missing value, so other clients may send the same: use a random one, such as a UUID" };
+  return { reason: "the key looks like a missing value, so other clients may send the same: use a random one, such as a UUID" };
 }
 
-/** All guests share one scope, so only random keys are different from each other. */
+/**
+ * Whether a key is random enough for a caller without a login. All such callers share one scope.
+ */
 export function isGuestKey(key: string): boolean {
   return key.length >= GUEST_KEY_MIN && new Set(key.match(/[A-Za-z0-9]/g)).size >= 4;
 }
@@ -102,7 +109,10 @@ export function serviceOfHost(host: string): string | undefined {
   return isAddress ? undefined : name;
 }
 
-/** Logins always run, because a retry needs a new cookie, and their responses are secret. */
+/**
+ * Whether a path is a login. Logins always run, because a retry needs a new cookie, and their
+ * responses are secret.
+ */
 export function isLogin(path: string): boolean {
   const [last = "", before = ""] = decoded(path).toString().toLowerCase().split("/").filter(Boolean).reverse();
   const name = last.split(".")[0] ?? "";
@@ -122,13 +132,13 @@ export function hasForgeryToken(headers: IncomingHttpHeaders, body: Buffer): boo
   return fields.some(({ name }) => FORGERY_TOKENS.includes(name.toString()));
 }
 
-/** What a response does to its key. */
+/** The effect of a response on its idempotency key. */
 export type Verdict = "store" | "release" | "unknown";
 
-/** `outcome` is the header `Idempotency-Outcome`. */
+/** Decides the effect of a response on its key. `outcome` is the header `Idempotency-Outcome`. */
 export function verdictOf(status: number, outcome: unknown, hasForgeryToken: boolean): Verdict {
   if (outcome === "final") return "store";
-  // If the token is too old, the page sends the same request again with a new one.
+  // If the CSRF token is stale, the page sends the same request again with a new one.
   const mayBeStale = hasForgeryToken && (status === 400 || status === 422);
   if (outcome === "retryable" || mayBeStale || RELEASED.includes(status)) return "release";
   return status === 408 || status >= 500 ? "unknown" : "store";
@@ -140,7 +150,9 @@ export function scopeOf(service: string, caller: string, method: string, path: s
   return scope.length <= SCOPE_BYTES_MAX ? scope : `sha256:${sha256(scope).toString("hex")}`;
 }
 
-/** Printable text without spaces, different for different bytes. */
+/**
+ * Percent-encodes bytes as printable text without spaces. Different inputs give different outputs.
+ */
 function word(bytes: Buffer): string {
   const escaped = (byte: string) => `%${byte.charCodeAt(0).toString(16).toUpperCase().padStart(2, "0")}`;
   return bytes.toString("latin1").replace(/[^!-$&-~]/g, escaped);
@@ -155,7 +167,7 @@ function decoded(text: string | Buffer): Buffer {
 
 const sha256 = (content: string | Uint8Array) => createHash("sha256").update(content).digest();
 
-/** Writes the length of each part before it. */
+/** Concatenates the parts, each prefixed with its length. */
 function joined(parts: (string | Uint8Array)[]): Buffer {
   const all = parts.map((part) => Buffer.from(part as string));
   const size = (part: Buffer) => {

@@ -28,7 +28,7 @@ export function millis(duration: Duration, name: string): number {
   return Math.round(ms);
 }
 
-/** The same for an optional value. */
+/** Like `millis`, but returns `otherwise` if the duration is missing. */
 export function millisOr<T = undefined>(duration: Duration | undefined, name: string, otherwise?: T): number | T {
   return duration === undefined ? (otherwise as T) : millis(duration, name);
 }

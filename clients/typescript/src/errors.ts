@@ -1,4 +1,4 @@
-// Errors, and what they say about the outcome of a call.
+// Errors, and what each one means for the outcome of a call.
 //
 // A call that changes something succeeds or fails in one of three ways. `RefusedError`: a server
 // refused it, and nothing changed. `UnavailableError`: it was never sent, and nothing changed.
@@ -32,9 +32,9 @@ export class UnavailableError extends TenureError {
   /** @internal */
   readonly call: string;
 
-  constructor(what: string, why: string) {
-    super("UNAVAILABLE", `${what} was not carried out: ${why}`);
-    this.call = what;
+  constructor(subject: string, reason: string) {
+    super("UNAVAILABLE", `${subject} was not carried out: ${reason}`);
+    this.call = subject;
   }
 }
 
@@ -43,9 +43,9 @@ export class UnknownError extends TenureError {
   /** @internal */
   readonly call: string;
 
-  constructor(what: string, why: string, options?: ErrorOptions) {
-    super("UNKNOWN", `no response to ${what}, its outcome is unknown: ${why}`, options);
-    this.call = what;
+  constructor(subject: string, reason: string, options?: ErrorOptions) {
+    super("UNKNOWN", `no response to ${subject}, its outcome is unknown: ${reason}`, options);
+    this.call = subject;
   }
 }
 
@@ -63,8 +63,8 @@ export async function named<T>(call: string, result: Promise<T>): Promise<T> {
 
 /** This process no longer holds the session, lock, attempt or job. Stop the work. */
 export class LostError extends TenureError {
-  constructor(what: string, why: string) {
-    super("LOST", `${what} is lost: ${why}`);
+  constructor(subject: string, reason: string) {
+    super("LOST", `${subject} is lost: ${reason}`);
   }
 }
 
@@ -110,7 +110,7 @@ export class RefusedError extends TenureError {
   }
 }
 
-/** Another caller holds it, and did not release it during the wait, if there was one. */
+/** Another caller holds the lock or resource, and did not release it during the wait, if any. */
 export class HeldError extends RefusedError {
   /** The holder: the name that it gave itself, or its session. */
   get owner(): string | undefined {
@@ -123,9 +123,9 @@ export class HeldError extends RefusedError {
   }
 }
 
-/** It does not exist. */
+/** The object that the call refers to does not exist. */
 export class NotFoundError extends RefusedError {}
-/** It has a different version or value than the call expects. Read it again. */
+/** The object has a different version or value than the call expects. Read it again. */
 export class ConflictError extends RefusedError {}
 /** The token is outdated, because another owner has taken over. It will never be accepted again. */
 export class FencedError extends RefusedError {}
@@ -135,7 +135,7 @@ export class MismatchError extends RefusedError {}
 export class InFlightError extends RefusedError {}
 /** An earlier attempt died, and may have done the work. Someone has to check, and decide. */
 export class NeedsReconcileError extends RefusedError {}
-/** The work is done, but its result was not stored, or is no longer. */
+/** The work is done, but its result was not stored, or is no longer stored. */
 export class NotRetainedError extends RefusedError {}
 /** The session has ended. */
 export class SessionExpiredError extends RefusedError {}

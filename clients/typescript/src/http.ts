@@ -1,8 +1,8 @@
-// Reads a response of HTTP/1.1.
+// Parses an HTTP/1.1 response.
 //
-// `node:http` would cost more time than all the rest of a call. This knows only what servers and
-// proxies send in answer to our requests: a body with a length, in chunks, or up to the end of the
-// connection. Anything else is an error.
+// `node:http` would cost more time than all the rest of a call. This parser handles only what
+// servers and proxies send in response to our requests: a body with a length, in chunks, or up to
+// the end of the connection. Anything else is an error.
 
 const HEAD_BYTES_MAX = 64 << 10;
 const NOTHING = Buffer.alloc(0);
@@ -11,15 +11,15 @@ const LENGTH = /\r\ncontent-length:[ \t]*(\d{1,15})[ \t]*(?:\r\n|$)/i;
 const CHUNKED = /\r\ntransfer-encoding:[^\r]*\bchunked\b/i;
 const CLOSE = /\r\nconnection:[^\r]*\bclose\b/i;
 
-export class AnswerReader {
+export class ResponseReader {
   status = 0;
   /** Whether the connection can take another request after this response. */
   isReusable = false;
-  /** What comes next. A `gap` is the line break after a chunk. */
+  /** The part of the response that is expected next. A `gap` is the line break after a chunk. */
   #next: "head" | "body" | "size" | "chunk" | "gap" | "trailer" | "nothing" = "head";
   /** The remaining bytes of the body or chunk. */
   #left = 0;
-  /** The beginning of the head, or of a line. */
+  /** Buffered bytes of an incomplete head or line. */
   #rest: Buffer = NOTHING;
 
   constructor(readonly onBody: (part: Buffer) => void) {}
@@ -65,7 +65,7 @@ export class AnswerReader {
     const start = STATUS.exec(text);
     if (start === null) throw new Error("the response is not HTTP");
     this.status = Number(start[2]);
-    // The final response follows.
+    // Skip an interim (1xx) response: the final response follows.
     if (this.status < 200) return;
     if (CHUNKED.test(text)) {
       this.#next = "size";

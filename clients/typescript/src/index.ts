@@ -20,7 +20,7 @@ export {
   UnavailableError,
   UnknownError,
 } from "./errors.js";
-export { Held, type LockOptions } from "./held.js";
+export { LockGuard, type LockOptions } from "./lock.js";
 export type { Entry, PutOptions, Requirements } from "./keys.js";
 export { effectKey, type IdempotentOptions, type Middleware, storeAfter } from "./middleware.js";
 export { Counter, Pool, Reservation, type ReserveOptions } from "./numbers.js";

@@ -35,7 +35,7 @@ export interface Interceptor {
 const interceptors = new WeakMap<ServerResponse, Interceptor>();
 /** For each announced request, a function that waits for the rest of its body. */
 const bodies = new WeakMap<IncomingMessage, () => Promise<Buffer>>();
-/** What the middleware of this process needs, taken together. */
+/** The combined requirements of all idempotency middleware in this process. */
 let demand: { maxBody: number; hasCustomKey: boolean } | undefined;
 
 /** Intercepts all future requests that may have a key. A custom key can be in any request. */
@@ -59,7 +59,7 @@ export function interceptorOf(response: ServerResponse): Interceptor {
   const interceptor: Interceptor = { original: {} as Methods, overrides: {} };
   for (const name of METHODS) {
     const own = Object.hasOwn(response, name) ? response[name] : undefined;
-    // Express replaces the prototype later.
+    // Look the method up on each call, because Express replaces the prototype later.
     interceptor.original[name] = (...args) => (own ?? Object.getPrototypeOf(response)[name]).apply(response, args);
     response[name] = (...args: unknown[]) => (interceptor.overrides[name] ?? interceptor.original[name])(...args);
   }
@@ -124,7 +124,7 @@ function observeBody(message: IncomingMessage, maxBody: number): () => Promise<B
       };
       onProgress = check;
       message.on("close", check);
-      // The socket was paused if the buffer of the stream was full.
+      // Resume the socket, which Node.js pauses when the stream's buffer is full.
       if (!message.complete) message._read(0);
       check();
     });
@@ -132,9 +132,10 @@ function observeBody(message: IncomingMessage, maxBody: number): () => Promise<B
 
 /** Reads a body that nothing has read yet, and puts it back. */
 async function peek(message: IncomingMessage, maxBody: number): Promise<Buffer> {
-  // Reading would end the stream, and there would be nothing to put back.
+  // Do not read an empty body: that would end the stream, with nothing to put back.
   if (declaredLength(message) === 0) return Buffer.alloc(0);
-  // Injected requests have no `complete`, and after the `end` event it is too late to put it back.
+  // Injected requests have no `complete` property, and the `end` event is too late to put the body
+  // back.
   const isComplete = () => message.complete || (message as any)._readableState.ended;
   const parts: Buffer[] = [];
   let size = 0;

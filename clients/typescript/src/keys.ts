@@ -2,7 +2,7 @@
 
 import type { Body } from "./calls.js";
 import { InvalidError } from "./errors.js";
-import type { Held } from "./held.js";
+import type { LockGuard } from "./lock.js";
 import type { Session } from "./session.js";
 
 /** A key with its value. */
@@ -19,9 +19,9 @@ export interface Entry {
 
 /** What must be true for a change to happen. The server checks it in the same step. */
 export interface Requirements {
-  /** Only while these locks are held, whatever this process believes. */
-  requireLock?: Held | readonly Held[] | undefined;
-  /** Only if the key does not exist (`null`), or is at this revision. */
+  /** Applies the change only if the server confirms that these locks are still held. */
+  requireLock?: LockGuard | readonly LockGuard[] | undefined;
+  /** Applies the change only if the key is at this revision or, with `null`, does not exist. */
   ifRevision?: number | null | undefined;
 }
 
@@ -53,14 +53,14 @@ export function entry(wire: WireRecord): Entry {
   };
 }
 
-/** The field of the API for a text, or the one for bytes. */
+/** Encodes a value as the API's field `name` for text, or `name_bytes` for bytes. */
 export function content(name: string, value: string | Uint8Array): Body {
   if (typeof value === "string") return { [name]: value };
   if (!(value instanceof Uint8Array)) throw new InvalidError(`${name}: give text or bytes, such as JSON.stringify(it)`);
   return { [`${name}_bytes`]: Buffer.from(value).toString("base64") };
 }
 
-/** Throws a `LostError` if a lock is known to be lost. */
+/** Converts requirements to request fields. Throws a `LostError` if a lock is known to be lost. */
 export function requirements({ requireLock, ifRevision }: Requirements): Body {
   const locks = requireLock === undefined ? [] : [requireLock].flat();
   const expect = ifRevision === null ? { absent: true } : { mod_revision: ifRevision };
@@ -70,7 +70,7 @@ export function requirements({ requireLock, ifRevision }: Requirements): Body {
   };
 }
 
-export function lockHeld(held: Held): Body {
+export function lockHeld(held: LockGuard): Body {
   held.check();
   return { name: held.name, token: held.token, session: held.session.id };
 }

@@ -2,7 +2,7 @@
 //
 // The deadline is 99 % of the TTL after the last successful renewal was sent, less a margin. The
 // server counts from a later time, so its own deadline is never earlier. A lost lease stays lost,
-// whatever answer arrives later.
+// even if a late response arrives.
 //
 // Every check reads the clock, so a process that was frozen detects the loss at its next check. But
 // any time can pass between a check and the effect that follows it. Only a check of the token where
@@ -15,79 +15,85 @@ import { LostError } from "./errors.js";
 const DRIFT = 100;
 /** The smallest margin, so that there is time to stop even with a short TTL. */
 const MARGIN_MIN_MS = 200;
-/** The longest time between renewals, and until the end of a lease by an operator is detected. */
+/**
+ * The longest time between renewals, and so the longest delay in detecting that an operator has
+ * ended a lease.
+ */
 const RENEW_EVERY_MS = 10_000;
 /** The longest sleep, because timers stop during a suspension. */
 const CHECK_EVERY_MS = 1000;
 
 export class Lease {
-  readonly #what: string;
+  readonly #label: string;
   #ttlMs: number;
   #sent: number;
-  #why: string | undefined;
-  /** Created when it is first used, because a signal and its error are expensive. */
+  #lostReason: string | undefined;
+  /**
+   * The controller behind `signal`. It is created on first use, because a signal and its error are
+   * expensive.
+   */
   #over: AbortController | undefined;
   /** Ends the sleep of `keep`. */
   #wake: (() => void) | undefined;
 
-  /** `sent` is when the request for it was first sent. Errors contain `what`. */
-  constructor(what: string, ttlMs: number, sent: number) {
-    this.#what = what;
+  /** `sent` is when the request for the lease was first sent. `label` names the lease in errors. */
+  constructor(label: string, ttlMs: number, sent: number) {
+    this.#label = label;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
   }
 
-  /** Aborted with a `LostError` when it is lost. A timer does this, so it can be late. */
+  /** Aborted with a `LostError` when the lease is lost. A timer aborts it, so this can be late. */
   get signal(): AbortSignal {
     if (this.#over === undefined) {
-      const why = this.why();
+      const reason = this.lostReason();
       this.#over = new AbortController();
-      if (why !== undefined) this.#over.abort(new LostError(this.#what, why));
+      if (reason !== undefined) this.#over.abort(new LostError(this.#label, reason));
     }
     return this.#over.signal;
   }
 
-  /** Why it is lost; `undefined` if it is not. Reads the clock. */
-  why(): string | undefined {
-    if (this.#why !== undefined) return this.#why;
+  /** Returns why the lease is lost, or `undefined` if it is not. Reads the clock. */
+  lostReason(): string | undefined {
+    if (this.#lostReason !== undefined) return this.#lostReason;
     const now = bootTime();
     if (now >= this.#deadline) {
       const seconds = ((now - this.#sent) / 1000).toFixed(1);
       this.end(`it was not renewed for ${seconds} s, and its deadline has passed`);
     }
-    return this.#why;
+    return this.#lostReason;
   }
 
   check(): void {
-    const why = this.why();
-    if (why !== undefined) throw new LostError(this.#what, why);
+    const reason = this.lostReason();
+    if (reason !== undefined) throw new LostError(this.#label, reason);
   }
 
-  /** Ends it before its deadline. */
-  end(why: string): void {
-    if (this.#why !== undefined) return;
-    this.#why = why;
+  /** Ends the lease before its deadline. */
+  end(reason: string): void {
+    if (this.#lostReason !== undefined) return;
+    this.#lostReason = reason;
     this.#wake?.();
-    this.#over?.abort(new LostError(this.#what, why));
+    this.#over?.abort(new LostError(this.#label, reason));
   }
 
-  /** Counts a renewal that was sent at `sent`, unless the deadline has passed. */
+  /** Records a renewal that was sent at `sent`, unless the deadline has passed. */
   renewed(ttlMs: number, sent: number): void {
-    if (this.why() !== undefined || sent < this.#sent) return;
+    if (this.lostReason() !== undefined || sent < this.#sent) return;
     this.#ttlMs = ttlMs;
     this.#sent = sent;
   }
 
   /**
-   * Renews it until it is lost: after a third of the TTL or 10 s, minus up to a tenth at random.
-   * `renew` gets the time for one try, so that three fit before the deadline, and returns whether
-   * it succeeded.
+   * Renews the lease until it is lost: after a third of the TTL but at most 10 s, minus up to 10 %
+   * of jitter. `renew` gets the time for one try, so that three fit before the deadline, and
+   * returns whether it succeeded.
    */
   async keep(renew: (tryMs: number) => Promise<boolean>): Promise<void> {
     const next = () => this.#sent + Math.min(this.#ttlMs / 3, RENEW_EVERY_MS) * (1 - Math.random() / 10);
     let due = next();
     await this.#sleep(due - notAfterNow());
-    while (this.why() === undefined) {
+    while (this.lostReason() === undefined) {
       const now = bootTime();
       if (now < due) await this.#sleep(due - now);
       else if (await renew(this.#ttlMs / 6)) due = next();

@@ -51,8 +51,8 @@ import { type FixedResponse, replayOf, respond } from "./respond.js";
 
 export interface IdempotentOptions<Request = any> {
   /**
-   * Returns the id of the user or customer, as your own login knows it. Two callers can use the
-   * same key. `undefined` refuses the request with 401. Return `guest` for everyone without a
+   * Returns the id of the user or customer, as authenticated by your own login. Two callers can use
+   * the same key. `undefined` refuses the request with 401. Return `guest` for everyone without a
    * login: their keys must have 16 random characters.
    */
   caller: (request: Request) => string | number | undefined;
@@ -98,7 +98,7 @@ const TTL_MS = 60_000;
 const PROGRAM = basename(process.argv[1] ?? "node");
 
 /** A refusal by this middleware, sent as problem+json. */
-interface Refusal {
+interface RefusalDetails {
   status: number;
   type: string;
   detail: string;
@@ -174,7 +174,7 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     const target = targetOf(request, message);
     const path = target.split("?")[0] ?? "";
     const isIgnored = options.ignoreKey?.(request) ?? (isLogin(path) && !isOnRoute(middleware, request, next));
-    // A promise would count as true, and no request would be protected.
+    // Reject a promise: it is truthy, so no request would be protected.
     if (types.isPromise(isIgnored)) throw new InvalidError("ignoreKey: return true or false, not a promise");
     const name = isIgnored ? undefined : nameOf(request, message, path, options);
     if (name === undefined) {
@@ -205,13 +205,13 @@ export function idempotent<Request>(calls: Calls, options: IdempotentOptions<Req
     return "run";
   }
 
-  // Fastify does not accept an asynchronous function with a callback.
+  // This function is not `async`, because Fastify rejects an async hook that takes a callback.
   const middleware: Middleware<Request> = (request, reply, next) => {
     void admit(request, reply, next)
       .catch((error: unknown) => problemOf(refusalOf(error, maxBody)))
       .then((decision) => {
         if (decision === "run") return next();
-        // An unread body would be in front of the next request of the connection.
+        // Drain the body, or it would block the next request on this connection.
         rawOf(request).resume();
         respond(reply, rawOf(reply), decision);
       });
@@ -235,7 +235,7 @@ function isOnRoute(middleware: unknown, request: any, next: unknown): boolean {
 interface Name {
   scope: string;
   key: string;
-  /** For people who read the list of records. */
+  /** A human-readable description, for the list of records. */
   note: string;
 }
 
@@ -245,30 +245,30 @@ function nameOf<R>(
   message: IncomingMessage,
   path: string,
   options: IdempotentOptions<R>,
-): Name | Refusal | undefined {
+): Name | RefusalDetails | undefined {
   const method = message.method ?? "";
   if (SAFE_METHODS.includes(method)) return undefined;
   const header = KEY_HEADERS.find((name) => name in message.headers) ?? "";
   const given = (options.key ? options.key(request) : message.headers[header]) ?? undefined;
   // PUT and DELETE can be repeated without a key.
   if (given === undefined && (options.required === false || !["POST", "PATCH"].includes(method))) return undefined;
-  const malformed = (why: string): Refusal => {
-    const detail = `${why}. Send the same key with each retry`;
+  const malformed = (reason: string): RefusalDetails => {
+    const detail = `${reason}. Send the same key with each retry`;
     return { status: 400, type: "key-malformed", detail, retry: "new-key" };
   };
   if (given === undefined) {
     const detail = "this request needs an idempotency key: a new random one, and the same for each retry";
     return { status: 400, type: "key-missing", detail, retry: "new-key" };
   }
-  // Node.js joins them into one.
+  // Check `headersDistinct`, because `headers` joins duplicate headers into one value.
   if (!options.key && (message.headersDistinct?.[header]?.length ?? 0) > 1) {
     return malformed("a request must have only one idempotency key");
   }
   const found = keyIn(`${given}`);
-  if ("why" in found) return malformed(found.why);
+  if ("reason" in found) return malformed(found.reason);
   const { key } = found;
   const caller: unknown = options.caller(request);
-  // The text of every object is the same, so all customers would share their keys.
+  // Reject objects: they all convert to the same string, so all customers would share their keys.
   if (!["string", "number", "bigint", "undefined"].includes(typeof caller) && caller !== null) {
     throw new InvalidError("caller: return a text or a number, such as request.user.id, not an object or a promise");
   }
@@ -291,7 +291,7 @@ function targetOf(request: unknown, message: IncomingMessage): string {
   return (request as { originalUrl?: string }).originalUrl ?? message.url ?? "/";
 }
 
-function problemOf({ status, type, detail, retry, retryAfterMs }: Refusal): FixedResponse {
+function problemOf({ status, type, detail, retry, retryAfterMs }: RefusalDetails): FixedResponse {
   const headers = new Map([
     ["content-type", "application/problem+json"],
     ["idempotency-retry", retry],
@@ -301,7 +301,7 @@ function problemOf({ status, type, detail, retry, retryAfterMs }: Refusal): Fixe
   return { status, headers, body: Buffer.from(JSON.stringify(problem)) };
 }
 
-function refusalOf(error: unknown, maxBody: number): Refusal {
+function refusalOf(error: unknown, maxBody: number): RefusalDetails {
   if (error instanceof InFlightError) {
     const detail = "a request with this key is still running: retry later";
     return { status: 409, type: "in-flight", detail, retry: "same-key", retryAfterMs: error.retryAfterMs };
@@ -331,7 +331,8 @@ function refusalOf(error: unknown, maxBody: number): Refusal {
   // The caller must not see internal errors of this service.
   warn(`a request with a key was refused: ${inspect(error)}`);
   if (!(error instanceof TenureError) || error instanceof InvalidError) {
-    // With `node:http`, `next` may be the route itself, which must not run.
+    // Respond here instead of calling `next(error)`: with `node:http`, `next` may be the route
+    // itself, which must not run.
     const detail = "the request was not carried out, because of an error in the service";
     return { status: 500, type: "failed", detail, retry: "same-key" };
   }

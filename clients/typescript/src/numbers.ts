@@ -1,4 +1,4 @@
-// Counters, and pools of equal things, such as seats.
+// Counters, and pools of identical units, such as seats.
 
 import type { Body, CallOptions, Calls } from "./calls.js";
 import { type Duration, millisOr, type Wait, waitMillis } from "./duration.js";
@@ -22,19 +22,20 @@ export class Counter {
   }
 
   /**
-   * Adds, and returns the sum. If that is below `min` or above `max`, it throws a `ConflictError`.
+   * Adds to the counter and returns the sum. Throws a `ConflictError` if the sum would be below
+   * `min` or above `max`.
    */
   async add(by = 1, bounds: { min?: number; max?: number } & CallOptions = {}): Promise<number> {
     const { min, max, signal } = bounds;
     return this.#change("add", { delta: by, min, max }, { signal });
   }
 
-  /** Sets it to a value, and returns that. */
+  /** Sets the counter, and returns its new value. */
   set(value: number, options?: CallOptions): Promise<number> {
     return this.#change("set", { value }, options);
   }
 
-  /** Its value; 0 if it does not exist. */
+  /** Returns the counter's value, or 0 if it does not exist. */
   async get(options?: CallOptions): Promise<number> {
     try {
       const body = { name: this.name };
@@ -56,15 +57,17 @@ interface Counted {
 }
 
 export interface ReserveOptions extends CallOptions {
-  /** How many. Default: 1. */
+  /** How many units to reserve. Default: 1. */
   quantity?: number | undefined;
-  /** When the reservation ends if it is not confirmed. Default: 1 minute. */
+  /** How long the reservation lasts if it is not confirmed. Default: 1 minute. */
   ttl?: Duration | undefined;
-  /** How long to wait if not enough are free. By default, that is a `HeldError`. */
+  /**
+   * How long to wait if too few units are free. By default, the call throws a `HeldError` at once.
+   */
   wait?: Wait | undefined;
 }
 
-/** A number of equal things that can be reserved. */
+/** A pool of identical units that can be reserved. */
 export class Pool {
   readonly #ownCalls: Calls;
 
@@ -80,12 +83,12 @@ export class Pool {
     return this.#ownCalls.active;
   }
 
-  /** Creates the pool. If it already exists, that is a `ConflictError`. */
+  /** Creates the pool. Throws a `ConflictError` if it already exists. */
   async create(size: number, options?: CallOptions): Promise<void> {
     await this.#calls.change("/v1/pools:create", { name: this.name, capacity: size }, options);
   }
 
-  /** How many are free at this moment. */
+  /** Returns how many units are currently free. */
   async available(options?: CallOptions): Promise<number> {
     type Got = { pool: { available: string } };
     return Number((await this.#calls.read<Got>("/v1/pools:get", { name: this.name }, options)).pool.available);
@@ -104,7 +107,7 @@ export class Pool {
       return new Reservation(this.#calls, this.name, hold);
     } catch (error) {
       const leave = async () => {
-        // After a refusal there is nothing to take back.
+        // After a refusal, there is no wait to cancel.
         if (error instanceof RefusedError) return;
         await this.#calls.change("/v1/reservations:give-up", { pool: this.name, reserve: id.meta }).catch(() => {});
       };
@@ -120,7 +123,10 @@ interface Hold {
   quantity: string;
 }
 
-/** A part of a pool. It is free again if it is cancelled, or not confirmed within its TTL. */
+/**
+ * Reserved units of a pool. They are released if the reservation is cancelled, or not confirmed
+ * within its TTL.
+ */
 export class Reservation {
   readonly #calls: Calls;
   readonly #hold: Body;
@@ -136,18 +142,18 @@ export class Reservation {
     this.quantity = Number(quantity);
   }
 
-  /** Keeps it permanently. If it has ended before, that is a `FencedError`. */
+  /** Makes the reservation permanent. Throws a `FencedError` if it has already ended. */
   async confirm(options?: CallOptions): Promise<void> {
     await this.#calls.change("/v1/reservations:confirm", this.#hold, options);
   }
 
-  /** Frees it. */
+  /** Returns the units to the pool. */
   async cancel(options?: CallOptions): Promise<void> {
     if (options) await this.#calls.change("/v1/reservations:cancel", this.#hold, options);
-    else await this.#calls.giveBack("/v1/reservations:cancel", this.#hold);
+    else await this.#calls.release("/v1/reservations:cancel", this.#hold);
   }
 
-  /** Holds it for this time from now on. */
+  /** Extends the reservation to `ttl` from now. */
   async extend(ttl: Duration, options?: CallOptions): Promise<void> {
     const hold_ms = millisOr(ttl, "ttl");
     await this.#calls.change("/v1/reservations:extend", { ...this.#hold, hold_ms }, options);

@@ -26,9 +26,12 @@ const FRAGMENTS: [RegExp, string][] = [
   [/\{[^{}:]*, [^{}:]*\}/, "the order of a set varies. Sort and join its items"],
 ];
 const EMPTY_FIELD = /(?:^|,)([a-z_. -]*)=\s*(?:,|$)/;
-/** Random ids can also end with `-`, but they have capitals or digits. */
+/**
+ * Matches a key that ends in a separator. Random ids can also end with `-`, but they contain
+ * capitals or digits.
+ */
 const CUT_SHORT = /^[-a-z_:/.]*[-:]$/;
-/** The parts of a transaction whose `key` names work. */
+/** The parts of a transaction whose `key` field is an idempotency key. */
 const KEYED = ["record", "not_done", "idempotency_begin"];
 
 export function keyText(key: unknown): string {
@@ -50,7 +53,10 @@ export function idText(key: unknown): string {
   return text;
 }
 
-/** A part of a transaction, with the keys of its work and of its jobs as text. */
+/**
+ * Returns a part of a transaction, with its idempotency keys and job keys validated and converted
+ * to text.
+ */
 export function withCheckedKeys(part: unknown, name = ""): unknown {
   if (Array.isArray(part)) return part.map((item) => withCheckedKeys(item));
   if (!isPlainObject(part) || name === "headers" || name === "metadata") return part;
@@ -60,8 +66,8 @@ export function withCheckedKeys(part: unknown, name = ""): unknown {
   return checked;
 }
 
-function textOf(value: unknown, what: string): string {
-  const refuse = (why: string) => new InvalidError(`key: ${what} ${why}`);
+function textOf(value: unknown, label: string): string {
+  const refuse = (reason: string) => new InvalidError(`key: ${label} ${reason}`);
   if (typeof value === "bigint" || Number.isSafeInteger(value)) return String(value);
   if (typeof value === "number") throw refuse(`is ${value}, which is not an exact integer. Use text or a bigint`);
   const text = value ?? "";

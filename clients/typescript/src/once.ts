@@ -1,8 +1,8 @@
 // Work that runs once for each key, on whichever machine begins it first.
 //
-// It is an attempt at an idempotency record, which stores its result. Work in another system can
-// still happen twice: if the process dies before it can store the result, only that system knows
-// whether the work was done. So send it `attempt.effectKey`.
+// Each run is an attempt on an idempotency record, which stores the result. Work in another system
+// can still happen twice: if the process dies before it can store the result, only that system
+// knows whether the work was done. So send it `attempt.effectKey`.
 
 import { Attempt, begin, type Replay } from "./attempt.js";
 import type { Calls } from "./calls.js";
@@ -17,12 +17,13 @@ export interface OnceOptions {
   /** How soon others notice that the process has died. Default: 15 s. */
   ttl?: Duration | undefined;
   /**
-   * How long to wait while another caller does the work. By default, that is an `InFlightError`.
+   * How long to wait while another caller does the work. By default, the call throws an
+   * `InFlightError` at once.
    */
   wait?: Wait | undefined;
   /**
-   * What the next caller does if this process dies during the work, which may then have been done or
-   * not. `ask` throws a `NeedsReconcileError` until someone has decided, `retry` does the work
+   * What the next caller does if this process dies during the work, which may then have been done
+   * or not. `ask` throws a `NeedsReconcileError` until someone has decided, `retry` does the work
    * again, perhaps for the second time, and `skip` considers it done. Default: `ask`.
    */
   onDeath?: "ask" | "retry" | "skip" | undefined;
@@ -86,21 +87,24 @@ export async function once<T>(
     await attempt.fail(isUnknown ? "unknown" : "retryable", () => !attempt.isLost).catch(() => {});
     throw error;
   }
-  // The work is done, so this is stored even if its result cannot be.
+  // The work is done, so record its completion even if the result cannot be stored.
   const stored = encode(result);
-  if (stored.why === undefined) result = decode(stored.result) as T;
-  else warn(`\`${name.key}\` is done, but later callers will not get its result: ${stored.why}`);
+  if (stored.reason === undefined) result = decode(stored.result) as T;
+  else warn(`\`${name.key}\` is done, but later callers will not get its result: ${stored.reason}`);
   await attempt.complete(stored.result);
   return { ran: true, unconfirmed: false, result };
 }
 
-/** The outcome for a later caller. Only a caller that needs the result gets the error. */
+/**
+ * Returns the outcome of finished work whose result was not stored. The error is thrown only if the
+ * caller reads `result`.
+ */
 function withoutResult<T>(key: string, error: NotRetainedError): Once<T> {
   if (error.facts["failed"] === "true") throw new FailedError(key, Number(error.facts["status"]), undefined);
   const get = () => {
     throw error;
   };
-  // It is not enumerable, so the outcome can still be logged.
+  // The getter is not enumerable, so logging the outcome does not throw.
   return Object.defineProperty({ ran: false, unconfirmed: false }, "result", { get }) as Once<T>;
 }
 

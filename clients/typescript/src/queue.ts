@@ -1,10 +1,10 @@
 // Queues: a worker receives jobs, runs a handler for each, and reports the result.
 //
-// A job is extended while its handler runs. `job.check()` reads a clock that also runs while the
-// machine is suspended, so a handler that was frozen or busy for too long detects this at its next
-// call. Results are sent until a server answers. A worker that stops takes no new jobs, returns
-// jobs that arrive in the meantime, and waits for its handlers. Failed handlers and outages are
-// logged to the console.
+// A job's visibility is extended while its handler runs. `job.check()` reads a clock that also runs
+// while the machine is suspended, so a handler that was frozen or busy for too long detects this at
+// its next call. Results are sent until a server responds. A worker that stops takes no new jobs,
+// returns jobs that arrive in the meantime, and waits for its handlers. Failed handlers and outages
+// are logged to the console.
 //
 // A job can run more than once: it is delivered again if its worker was too slow or lost its
 // connection. A handler cannot be stopped from outside, so it has to watch `job.signal`.
@@ -23,9 +23,9 @@ import { type Id, idText } from "./once-keys.js";
 import { alive, idle, link, onAbort, sleep } from "./signals.js";
 
 export interface EnqueueOptions extends CallOptions {
-  /** Deliver it after this time. */
+  /** Delivers the job after this delay. */
   delay?: Duration | undefined;
-  /** Deliver it at this time or later. */
+  /** Delivers the job at this time or later. */
   at?: Date | undefined;
   /**
    * While a job with this key is not done, no other one with the same key is added. As in `once`, a
@@ -36,9 +36,12 @@ export interface EnqueueOptions extends CallOptions {
   priority?: number | undefined;
   /** Jobs of the same group run one after the other, in order. */
   group?: string | undefined;
-  /** The queue takes turns between tenants. */
+  /** The queue serves tenants round robin. */
   tenant?: string | undefined;
-  /** The number of attempts before it is dead. Default: the setting of the queue, or 20. */
+  /**
+   * The number of attempts before the job becomes a dead letter. Default: the setting of the queue,
+   * or 20.
+   */
   maxAttempts?: number | undefined;
   headers?: Record<string, string> | undefined;
 }
@@ -67,7 +70,7 @@ export interface WorkDone {
   failed: number;
   /** Jobs that another worker got before their handler had ended. */
   lost: number;
-  /** Jobs that it returned when it stopped. */
+  /** Jobs that the worker returned to the queue when it stopped. */
   released: number;
 }
 
@@ -82,20 +85,20 @@ export class JobError extends Error {
   }
 }
 
-/** The wait of one receive. Proxies allow longer calls. */
+/** How long one receive call waits for a job. Proxies allow calls of this length. */
 const RECEIVE_MS = 15_000;
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 5000];
-/** The pause between two checks whether a server answers again. */
+/** The pause between two connection checks during an outage. */
 const PROBE_EVERY_MS = 500;
 /** The pause between the tries of a stopping worker to end its wait for jobs. */
 const LEAVE_AGAIN_MS = 300;
 /** How long a stopping worker waits for a handler after it aborted its signal. */
 const STOP_MS = 5000;
-/** Servers do not accept a longer reason of a failure. */
+/** The longest failure reason that servers accept. */
 const REASON_MAX = 1024;
-/** How many late jobs a worker remembers. */
+/** How many jobs a worker remembers that succeeded after their lease had ended. */
 const LATE_MAX = 1000;
-/** Codes of refusals that a later try would get again. */
+/** The codes of permanent refusals, which a retry would get again. */
 const FINAL = ["INVALID", "DENIED", "UNAUTHENTICATED", "NOT_FOUND", "TOO_LARGE"];
 
 interface WireJob {
@@ -132,7 +135,7 @@ export class Job {
   #isCancelled = false;
   #isHandled = false;
 
-  /** @internal `sent` is the earliest time of its delivery. */
+  /** @internal `sent` is the earliest time at which the job can have been delivered. */
   constructor(calls: Calls, job: WireJob, sent: number) {
     this.id = job.id;
     this.token = Number(job.token);
@@ -164,17 +167,17 @@ export class Job {
     return this.#stop.signal;
   }
 
-  /** Whether another worker may have received it. Reads the clock. */
+  /** Whether another worker may have received the job. Reads the clock. */
   get isLost(): boolean {
-    return this.#lease.why() !== undefined;
+    return this.#lease.lostReason() !== undefined;
   }
 
-  /** Throws a `LostError` if another worker may have received it. Reads the clock. */
+  /** Throws a `LostError` if another worker may have received the job. Reads the clock. */
   check(): void {
     this.#lease.check();
   }
 
-  /** Reports the progress to people, and extends the job. */
+  /** Reports a human-readable progress message, and extends the job's visibility. */
   async progress(text: string): Promise<void> {
     this.check();
     const sent = notAfterNow();
@@ -187,22 +190,27 @@ export class Job {
     return { id: this.id, token: this.token };
   }
 
-  /** @internal Whether an operator has cancelled it. */
+  /** @internal Whether an operator has cancelled the job. */
   get isCancelled(): boolean {
     return this.#isCancelled;
   }
 
   /** @internal */
-  stop(why: string): void {
-    this.#stop.abort(new LostError(`job ${this.id}`, why));
+  stop(reason: string): void {
+    this.#stop.abort(new LostError(`job ${this.id}`, reason));
   }
 
-  /** @internal Stops its heartbeats, because its handler has succeeded and its ack follows. */
+  /**
+   * @internal Stops the job's heartbeats, because its handler has succeeded and the ack follows.
+   */
   handled(): void {
     this.#isHandled = true;
   }
 
-  /** @internal Ends it here. If no server knows its result, it is delivered again. */
+  /**
+   * @internal Ends the job's lease in this process. If no server has its result, the job is
+   * delivered again.
+   */
   settled(): void {
     this.#lease.end("it was settled");
   }
@@ -242,8 +250,8 @@ export async function enqueue(calls: Calls, queue: string, payload: unknown, opt
     max_attempts: maxAttempts,
     headers,
   };
-  type Added = { jobs: { id: string }[] };
-  const added = await calls.change<Added>("/v1/queues:enqueue", { queue, jobs: [job] }, { signal });
+  type EnqueueResponse = { jobs: { id: string }[] };
+  const added = await calls.change<EnqueueResponse>("/v1/queues:enqueue", { queue, jobs: [job] }, { signal });
   return added.jobs[0]?.id ?? "";
 }
 
@@ -259,7 +267,7 @@ export async function work(calls: Calls, queue: string, options: WorkerOptions, 
   const unlink = link(worker.stopping, options.signal, calls.closed);
   try {
     const loops = Array.from({ length: concurrency }, () => worker.loop());
-    // The other loops finish their jobs before this throws the error of one.
+    // Let all loops finish their jobs before rethrowing the error of one of them.
     const ended = await Promise.allSettled(loops);
     for (const loop of ended) if (loop.status === "rejected") throw loop.reason;
     return worker.count;
@@ -302,14 +310,14 @@ class Worker {
   async loop(): Promise<void> {
     const receive = { ...this.#receive, receiver: randomUUID() };
     let pause = PAUSE_MIN_MS;
-    // Its ack is sent with the next receive.
+    // The last successful job. Its ack is sent together with the next receive call.
     let finished: Job | undefined;
     void this.#checkConnection();
     while (!this.stopping.signal.aborted) {
       try {
         const [job] = await this.#next(receive, finished);
         this.#done(finished);
-        finished = job && (await this.#attend(job)) ? job : undefined;
+        finished = job && (await this.#process(job)) ? job : undefined;
         pause = PAUSE_MIN_MS;
       } catch (error) {
         if (!(error instanceof RefusedError)) void this.#checkConnection();
@@ -321,7 +329,7 @@ class Worker {
           this.stopping.abort();
           throw error;
         }
-        // A worker keeps its process alive even if no server can be reached.
+        // Unlike `idle`, `sleep` keeps the process alive while no server can be reached.
         await sleep(pause, this.stopping.signal).catch(() => {});
         pause = Math.min(pause * 2, PAUSE_MAX_MS);
       }
@@ -332,8 +340,9 @@ class Worker {
   /**
    * Logs the beginning and the end of an outage, if there is one. No job waits for this.
    *
-   * A receive cannot show either in time, because a healthy server is silent too while it has no
-   * job. It may also fail because of a single server, or of a proxy that ends long calls.
+   * A receive call cannot detect an outage in time, because a healthy server is also silent while
+   * it has no job. The call may also fail because of a single server, or a proxy that ends long
+   * calls.
    */
   async #checkConnection(): Promise<void> {
     if (this.#isCheckingConnection) return;
@@ -344,9 +353,9 @@ class Worker {
       const outcome = await named("receive", reading).catch((error: unknown) => error);
       return outcome instanceof UnavailableError && !signal.aborted ? outcome.message : undefined;
     };
-    const why = await probe();
-    if (why !== undefined) {
-      log(`the worker of \`${this.#queue}\` cannot reach a server, and keeps trying: ${why}`);
+    const reason = await probe();
+    if (reason !== undefined) {
+      log(`the worker of \`${this.#queue}\` cannot reach a server, and keeps trying: ${reason}`);
       do await idle(PROBE_EVERY_MS);
       while ((await probe()) !== undefined);
       if (!signal.aborted) log(`the worker of \`${this.#queue}\` is connected again`);
@@ -366,7 +375,8 @@ class Worker {
     let isOpen = true;
     const leave = async () => {
       const limit = { timeoutMs: this.#calls.workerStopMs };
-      // This uses another connection, so it can arrive before the wait has begun.
+      // Repeat the cancellation: it uses another connection, so it can arrive before the wait has
+      // started.
       while (isOpen) {
         await this.#calls.change("/v1/queues:leave", { receiver: receive["receiver"] }, limit);
         await idle(LEAVE_AGAIN_MS);
@@ -377,8 +387,8 @@ class Worker {
     const sent = notAfterNow();
     try {
       type Received = { jobs: WireJob[]; waited_ms: string };
-      const patience = RECEIVE_MS + this.#calls.timeoutMs;
-      const reply = await this.#calls.once<Received>("waits", path, body, patience, broken.signal);
+      const timeoutMs = RECEIVE_MS + this.#calls.timeoutMs;
+      const reply = await this.#calls.once<Received>("waits", path, body, timeoutMs, broken.signal);
       return reply.jobs.map((job) => new Job(this.#calls, job, sent + Number(reply.waited_ms)));
     } finally {
       isOpen = false;
@@ -387,7 +397,7 @@ class Worker {
   }
 
   /** Runs the handler. Returns whether the job is done and needs an ack. */
-  async #attend(job: Job): Promise<boolean> {
+  async #process(job: Job): Promise<boolean> {
     if (this.#late.has(job.id)) {
       job.handled();
       return true;
@@ -405,8 +415,8 @@ class Worker {
     }
     const isStopped = this.stopping.signal.aborted && job.signal.aborted && !job.isCancelled;
     if (outcome !== "left" && outcome.error instanceof JobError) {
-      // The decision of the handler counts even if the worker stops. The server checks the token,
-      // so it ignores this if another worker has the job.
+      // Report the handler's explicit decision even if the worker is stopping. The server checks
+      // the token, and ignores the report if another worker has the job.
       await this.#settle(job, "nack", failure(job, outcome.error));
     } else if (outcome === "left" || job.isLost) {
       // The handler may still be running, so another worker must not get the job at once.
@@ -475,11 +485,12 @@ class Worker {
   async #ack(job: Job): Promise<void> {
     try {
       const ack = { receipts: [job.receipt] };
-      // An ack still counts after the lease, unless the job was delivered again.
-      await this.#calls.insist("/v1/queues:ack", ack, () => true, this.stopping.signal);
+      // An ack is still accepted after the lease has ended, unless the job was delivered again.
+      await this.#calls.deliver("/v1/queues:ack", ack, () => true, this.stopping.signal);
       this.#done(job);
     } catch (error) {
-      // An earlier try has succeeded, and the queue does not store jobs that are done.
+      // The state "gone" means that an earlier try succeeded, and that the queue does not keep
+      // finished jobs.
       const isGone = error instanceof FencedError && error.facts["state"] === "gone" && !job.isLost;
       if (isGone) return this.#done(job);
       job.settled();
@@ -487,15 +498,15 @@ class Worker {
     }
   }
 
-  /** Returns a job to the queue. It is extended until a server answers. */
+  /** Returns a job to the queue. Its visibility is extended until a server responds. */
   async #settle(job: Job, verb: "release" | "nack", body: Body): Promise<void> {
     try {
-      const [path, said] = [`/v1/queues:${verb}`, { ...job.receipt, ...body }];
+      const [path, report] = [`/v1/queues:${verb}`, { ...job.receipt, ...body }];
       const { signal } = this.stopping;
-      await this.#calls.repeat(path, said, { signal, retry: false }).catch(async (error: unknown) => {
+      await this.#calls.repeat(path, report, { signal, retry: false }).catch(async (error: unknown) => {
         if (error instanceof RefusedError) throw error;
         void this.#checkConnection();
-        await this.#calls.insist(path, said, () => !job.isLost, signal);
+        await this.#calls.deliver(path, report, () => !job.isLost, signal);
       });
       this.count[verb === "nack" ? "failed" : "released"] += 1;
     } catch {
@@ -507,14 +518,14 @@ class Worker {
 }
 
 function failure(job: Job, error: unknown): Body {
-  const reason = job.isCancelled ? "cancelled" : wordsOf(error);
+  const reason = job.isCancelled ? "cancelled" : reasonOf(error);
   const retry = error instanceof JobError ? error.retry : undefined;
   if (retry === "never") return { reason, dead: true };
   return { reason, delay_ms: retry === undefined ? undefined : millis(retry, "retry") };
 }
 
 /** The reason of a failure. Anything can be thrown, but servers accept only valid text. */
-function wordsOf(error: unknown): string {
+function reasonOf(error: unknown): string {
   const words: unknown = error instanceof Error ? error.message : error;
   const text = typeof words === "string" ? words : inspect(words);
   const origin = error instanceof JobError ? "" : originOf(error);
@@ -525,8 +536,8 @@ function wordsOf(error: unknown): string {
 /** Names the file and the line where an error was created. */
 function originOf(error: unknown): string {
   const stack = types.isNativeError(error) ? String(error.stack) : "";
-  const place = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
-  return place === undefined ? "" : ` (at ${place})`;
+  const location = /^ +at (?!.*node:).*[/\\]([^/\\]{1,200}:\d+):\d+\)?$/m.exec(stack)?.[1];
+  return location === undefined ? "" : ` (at ${location})`;
 }
 
 function log(message: string, ...error: unknown[]): void {

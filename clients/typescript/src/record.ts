@@ -16,7 +16,10 @@ import { leadsToLogin, NOT_STORED_HEADERS, type Verdict, verdictOf } from "./con
 import { FencedError } from "./errors.js";
 import { applyHeaders, interceptorOf } from "./intercept.js";
 
-/** How long a client waits until its response is stored. After that, it would only retry. */
+/**
+ * The longest time that a response is delayed while it is being stored. A longer delay would only
+ * make the client retry.
+ */
 const STORE_MS = 5000;
 /** How long a route may continue without its client before it learns about the disconnect. */
 const RUN_MAX_MS = 3_600_000;
@@ -37,7 +40,7 @@ interface Head {
   status: number;
   headers: OutgoingHttpHeaders;
   outcome: unknown;
-  /** The length of the body, or `Infinity` if only its end will tell. */
+  /** The length of the body, or `Infinity` if it is not known in advance. */
   length: number;
 }
 
@@ -58,7 +61,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   const parts: Buffer[] = [];
   let size = 0;
   let head: Head | undefined;
-  /** The client could have the whole response. That may be before the route calls `end`. */
+  /** Whether the route has written the whole response, which may be before it calls `end`. */
   let isComplete = false;
   /** The calls that wait until the response is stored. */
   let delayed: (() => void)[] | undefined;
@@ -69,7 +72,10 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   const send = (call: () => void) => void (delayed ? delayed.push(call) : call());
   const report = (name: string, value: boolean) => Object.defineProperty(response, name, { value, configurable: true });
   const markUnknown = () => void attempt.fail("unknown").catch(() => {});
-  /** A response that comes even later is still stored, unless someone has decided by then. */
+  /**
+   * Marks the outcome unknown after `idleMs`. A later response is still stored, unless an operator
+   * has decided by then.
+   */
   const watchIdle = () => (idleTimer ??= setTimeout(markUnknown, options.idleMs).unref());
   const stopIntercepting = () => {
     interceptor.overrides = {};
@@ -83,7 +89,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     return { status, headers, outcome: headers[OUTCOME], length };
   };
   const ensureHead = (): Head => {
-    // This goes through the wrappers of other middleware, which may add headers.
+    // `writeHead` runs the wrappers of other middleware, which may add headers.
     if (!response.headersSent) response.writeHead(response.statusCode);
     return (head ??= currentHead(response.statusCode));
   };
@@ -97,14 +103,17 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     idleTimer?.refresh();
   };
 
-  /** Returns whether the client may get the response: another attempt may have a different one. */
+  /**
+   * Stores the response. Returns false if the client must not get it, because another attempt may
+   * have a different one.
+   */
   const store = async ({ status, headers, outcome, length }: Head): Promise<boolean> => {
     let verdict = verdictOf(status, outcome, options.hasForgeryToken);
     // A parser behind this middleware refuses a request whose body was dropped with its connection.
     if (verdict === "store" && isRequestLost && status === 400) verdict = "release";
     // A status that changes after it was written means that a commit failed too late.
     if (response.statusCode !== status || (length !== Infinity && size < length)) verdict = "unknown";
-    // The route may call `storeAfter` right after it has responded.
+    // Yield once, because the route may call `storeAfter` right after it has responded.
     await undefined;
     if (options.commits.length > 0) {
       // A commit may wait for the response to be sent.
@@ -166,7 +175,8 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
 
   const onSocketClose = () => {
     if (isComplete && !delayed) return stopIntercepting();
-    // The application has closed it, as Express does if a route throws in the middle of a response.
+    // Detect that the application closed the socket, as Express does if a route throws in the
+    // middle of a response.
     const isBroken = head && !isComplete && !socket.readableEnded && !(socket.errored && "syscall" in socket.errored);
     if (isBroken) return abort();
     hasLeft = true;
@@ -175,7 +185,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
     isDetached = response.socket === socket;
     if (isDetached) {
       response.detachSocket(socket);
-      // Node.js would detach it again at its end.
+      // Keep Node.js from detaching the socket a second time when the response ends.
       response.detachSocket = () => {};
     }
     // The route may have noticed the disconnect in another way, and may never end its response.
@@ -187,7 +197,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
   // Serverless adapters have a plain object instead of a socket.
   socket.prependListener?.("close", onSocketClose);
   response.once("finish", () => {
-    // Code that calls the methods of the prototype can end a response without us.
+    // Code that calls the prototype's methods directly can end a response without our wrappers.
     if (!isComplete) markUnknown();
     stopIntercepting();
   });
@@ -210,7 +220,7 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
 
     write(...args) {
       const chunk = bytesOf(args);
-      // Node.js has the right error for it.
+      // Let Node.js report the invalid chunk.
       if (!chunk) return original.write(...args);
       keep(chunk);
       const { status, length } = ensureHead();
@@ -226,12 +236,13 @@ export function record(message: IncomingMessage, response: ServerResponse, attem
       const chunk = args[0] && typeof args[0] !== "function" ? bytesOf(args) : Buffer.alloc(0);
       if (!chunk) return original.end(...args);
       const isFramed = ["content-length", "transfer-encoding", "trailer"].some((name) => response.hasHeader(name));
-      // Node.js would do this in `end`, but we need the final headers before that.
+      // Set the length now. Node.js would set it in `end`, but we need the final headers before
+      // that.
       if (!response.headersSent && !isFramed && hasBody(response.statusCode)) {
         response.setHeader("content-length", chunk.length);
       }
       keep(chunk);
-      // Frameworks read this to avoid a second response.
+      // Frameworks read `writableEnded` to avoid sending a second response.
       report("writableEnded", true);
       complete();
       send(() => {
@@ -268,12 +279,12 @@ export function discard(args: unknown[]): true {
   return true;
 }
 
-/** Returns false if another attempt has replaced this one. */
+/** Completes or fails the attempt. Returns false if another attempt has replaced it. */
 async function settle(attempt: Attempt, verdict: Verdict, outcome: unknown, result: Body): Promise<boolean> {
   try {
     if (verdict === "store") await attempt.complete(result);
     else if (verdict === "unknown") await attempt.fail("unknown");
-    // A route that sets the header may have done a part of the work.
+    // A route that sets `Idempotency-Outcome: retryable` may have done a part of the work.
     else await attempt.fail(outcome === "retryable" ? "retryable" : "nothing_ran");
   } catch (error) {
     if (error instanceof FencedError) return false;
@@ -284,7 +295,8 @@ async function settle(attempt: Attempt, verdict: Verdict, outcome: unknown, resu
 
 function storedHeaders(headers: OutgoingHttpHeaders, earlier: Map<string, string>): { name: string; value: string }[] {
   return Object.entries(headers).flatMap(([name, values]) => {
-    // Headers such as `content-security-policy` with its nonce belong to this very body.
+    // Always store `content-*` headers, which belong to this body: `content-security-policy` has
+    // its nonce, for example.
     const isSetAgain = earlier.get(name) === String(values) && !name.startsWith("content-");
     if (isSetAgain || name === OUTCOME || NOT_STORED_HEADERS.includes(name)) return [];
     return [values].flat().map((value) => ({ name, value: String(value) }));

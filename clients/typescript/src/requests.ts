@@ -1,6 +1,6 @@
 // Request ids, by which a server recognizes a retry and repeats its first response.
 //
-// A client numbers its changes in a series. With each change it also reports which answers it has
+// A client numbers its changes in a series. With each change it also reports which responses it has
 // received, so that the server can forget them. So close an id only when its call will never be
 // sent again. One call that stays open does not block the others: after `span` more, a new series
 // begins.
@@ -15,8 +15,8 @@ export interface RequestId {
   close(): void;
 }
 
-/** Numbers the changes of one client, up to `span` after the oldest open one. */
-export class Numbers {
+/** Issues the request ids of one client, up to `span` past the oldest open one. */
+export class IdAllocator {
   #series = "";
   #next = 1;
   #open = new Set<number>();

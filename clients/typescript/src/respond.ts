@@ -1,8 +1,8 @@
-// Sends a replay or a refusal in place of the route.
+// Sends a replay or a refusal instead of running the route.
 //
-// These take the usual way through the application, so that its middleware and hooks add their
-// headers and release what they hold, such as a database connection. But a stored response has
-// been through them once already. So at the very end, its body and its headers are put back:
+// These responses take the usual path through the application, so that its middleware and hooks add
+// their headers and release what they hold, such as a database connection. But a stored response
+// has been through them once already. So at the very end, its body and its headers are put back:
 // nothing is compressed, wrapped or appended twice.
 
 import { isUtf8 } from "node:buffer";
@@ -17,7 +17,7 @@ import { discard, hasBody } from "./record.js";
 
 export interface FixedResponse {
   status: number;
-  /** By their lowercase names. */
+  /** The headers, keyed by lowercase name. */
   headers: Map<string, string | string[]>;
   body: Buffer;
   /** The body without its `content-encoding`, if it has one. */
@@ -28,7 +28,7 @@ const DECODERS: Record<string, ((body: Buffer, done: zlib.CompressCallback) => v
   gzip: zlib.gunzip,
   deflate: zlib.inflate,
   br: zlib.brotliDecompress,
-  // Since Node.js 22.15.
+  // Available since Node.js 22.15.
   zstd: (zlib as any).zstdDecompress,
 };
 
@@ -61,7 +61,10 @@ export async function replayOf(retry: IncomingMessage, replay: Replay): Promise<
   return { status, headers, body: decoded };
 }
 
-/** An operator can store any text, and `setHeader` would throw where nothing catches it. */
+/**
+ * Stored headers must be validated: an operator can store any text, and `setHeader` would throw an
+ * uncaught error.
+ */
 function isValidHeader(name: string, value: string): boolean {
   return /^[\w!#$%&'*+.^`|~-]+$/.test(name) && /^[\t\x20-\x7e\x80-\xff]*$/.test(value);
 }
@@ -73,11 +76,11 @@ function accepts(request: IncomingMessage, encoding: string): boolean {
 
 /** `reply` is the framework's object for `response`. */
 export function respond(reply: any, response: ServerResponse, { status, headers, body, decoded }: FixedResponse): void {
-  // For example, a timeout has responded while this request was waiting.
+  // Something else, such as a timeout, has responded while this request was waiting.
   if (response.headersSent) return void response.end();
   const interceptor = interceptorOf(response);
   const { original } = interceptor;
-  /** False if the application has turned it into another response, such as an error. */
+  /** False if the application has replaced our response with another one, such as an error. */
   let isOurs = true;
   const writeHead = () => response.headersSent || response.writeHead(response.statusCode);
   interceptor.overrides = {
@@ -86,7 +89,7 @@ export function respond(reply: any, response: ServerResponse, { status, headers,
       isOurs = rest[0] === status;
       if (isOurs) {
         for (const name of ["content-type", "content-encoding", "transfer-encoding", "trailer"]) {
-          // Node.js remembers that a header was removed, even if it was not there.
+          // Remove only headers that exist, because Node.js remembers each removal.
           if (response.hasHeader(name)) response.removeHeader(name);
         }
         for (const [name, value] of headers) response.setHeader(name, value);

@@ -14,16 +14,19 @@ const [JSON_TYPE, BYTES_TYPE] = ["application/json", "application/octet-stream"]
 
 export type StoredResult = { headers: { name: string; value: string }[]; body?: string; body_bytes?: string };
 
-/** A result for the API, and the reason if it cannot contain the value. Never throws. */
-export function encode(value: unknown): { result: StoredResult; why?: undefined } | { result: Body; why: string } {
+/**
+ * Encodes a result for the API. If the value cannot be stored, also returns the reason. Never
+ * throws.
+ */
+export function encode(value: unknown): { result: StoredResult; reason?: undefined } | { result: Body; reason: string } {
   let body: Buffer, type: string | undefined;
   try {
     [body, type] = serialize(value);
   } catch (error) {
-    return { result: notRetained(Buffer.alloc(0)), why: `JSON cannot hold it (${(error as Error)?.message})` };
+    return { result: notRetained(Buffer.alloc(0)), reason: `JSON cannot hold it (${(error as Error)?.message})` };
   }
   if (body.length > BODY_BYTES_MAX) {
-    return { result: notRetained(body), why: `it has ${body.length} bytes, and at most 256 KiB are stored` };
+    return { result: notRetained(body), reason: `it has ${body.length} bytes, and at most 256 KiB are stored` };
   }
   const headers = type === undefined ? [] : [{ name: "Content-Type", value: type }];
   return { result: { headers, body_bytes: body.toString("base64") } };
@@ -40,7 +43,7 @@ export function decode(result: StoredResult): unknown {
   try {
     return text === "" ? undefined : JSON.parse(text);
   } catch {
-    // An operator may have stored anything.
+    // The body may be invalid JSON, because an operator can store any result.
     return text;
   }
 }
@@ -49,7 +52,10 @@ export function bodyOf({ body, body_bytes }: StoredResult): Buffer {
   return body_bytes ? Buffer.from(body_bytes, "base64") : Buffer.from(body ?? "");
 }
 
-/** Whether it is an object without a class. Jest has several copies of `Object.prototype`. */
+/**
+ * Whether a value is a plain object. Prototypes are not compared by identity, because Jest has
+ * several copies of `Object.prototype`.
+ */
 export function isPlainObject(value: unknown): value is Record<string, unknown> {
   if (typeof value !== "object" || value === null) return false;
   const prototype: unknown = Object.getPrototypeOf(value);
@@ -58,12 +64,15 @@ export function isPlainObject(value: unknown): value is Record<string, unknown> 
 
 function serialize(value: unknown): [Buffer, string | undefined] {
   if (types.isUint8Array(value)) return [Buffer.from(value), BYTES_TYPE];
-  // Only the escapes of JSON can hold lone surrogates.
+  // A string with lone surrogates cannot be encoded as UTF-8, so it is stored as JSON.
   if (typeof value === "string" && !/\p{Surrogate}/u.test(value)) return [Buffer.from(value), undefined];
   return [Buffer.from(JSON.stringify(value, refuseLoss) ?? ""), JSON_TYPE];
 }
 
-/** `JSON.stringify` silently turns a `Map` into `{}`, and `NaN` into `null`. */
+/**
+ * A replacer that throws where `JSON.stringify` would silently lose data: a `Map` becomes `{}`, and
+ * `NaN` becomes `null`.
+ */
 function refuseLoss(this: Record<string, unknown>, name: string, value: unknown): unknown {
   // `value` is the result of `toJSON`, if there is such a method.
   const original = this[name];

@@ -20,11 +20,11 @@ import { Lease } from "./lease.js";
 import { idle } from "./signals.js";
 
 export interface SessionOptions {
-  /** How long it outlives its last renewal: at least 1 s. Default: 15 s. */
+  /** How long the session outlives its last renewal: at least 1 s. Default: 15 s. */
   ttl?: Duration | undefined;
-  /** For people who look up the holder of a lock, such as the name of a job. */
+  /** A human-readable name that identifies the holder of a lock, such as the name of a job. */
   name?: string | undefined;
-  /** The same in more detail. */
+  /** Further human-readable details about the holder. */
   metadata?: Record<string, string> | undefined;
 }
 
@@ -34,18 +34,18 @@ interface Renewal {
   should_yield: string[];
 }
 
-/** @internal Something that a session owns. */
+/** @internal An object that a session owns, such as a lock. */
 export interface Owned {
   kind: string;
   name: string;
   token: string;
 }
 
-/** Servers list at most this many things of a session. */
+/** The most owned objects that servers list for one session. */
 const OWNED_MAX = 1000;
 const END_AGAIN_MS = 500;
 
-/** @internal Identifies this process for people. */
+/** @internal The host and pid that identify this process to operators. */
 export const PROCESS = { host: hostname(), pid: `${process.pid}` };
 
 export class Session implements AsyncDisposable {
@@ -53,12 +53,12 @@ export class Session implements AsyncDisposable {
   readonly #token: string;
   readonly #lease: Lease;
   #yields: readonly string[] = [];
-  /** @internal After a renewal, each of them is called with everything that the session owns. */
+  /** @internal Callbacks that get everything that the session owns, after each renewal. */
   readonly holders = new Set<(owned: readonly Owned[]) => void>();
 
   private constructor(
     calls: Calls,
-    /** Its id, a number of 64 bits. */
+    /** The session's id, a 64-bit number. */
     readonly id: string,
     token: string,
     lease: Lease,
@@ -69,35 +69,40 @@ export class Session implements AsyncDisposable {
     void lease.keep((tryMs) => this.#renew(tryMs));
   }
 
-  /** @internal Creates a session, and with `change` something under it in the same transaction. */
+  /**
+   * @internal Creates a session. `change` adds an operation under that session to the same
+   * transaction.
+   */
   static async create<A>(
     calls: Calls,
     options: SessionOptions & CallOptions,
     change?: (session: string) => Body,
-  ): Promise<{ session: Session; answer: A }> {
+  ): Promise<{ session: Session; response: A }> {
     const ttl_ms = millisOr(options.ttl, "ttl");
     const { name, signal } = options;
-    // Errors name the process that holds something.
+    // Add the host and pid, so that errors can name the process that holds a lock.
     const metadata = { ...PROCESS, ...options.metadata };
     // Ids are below 2^63.
     const id = ((BigInt(randomInt(2 ** 31)) << 32n) | BigInt(randomInt(2 ** 32))).toString();
     const then = [{ session_create: { id, ttl_ms, name, metadata } }, ...(change ? [change(id)] : [])];
     signal?.throwIfAborted();
-    type Created = { answers: [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
-    // Before the first try: a retry may get the remembered response, and the TTL runs since then.
+    type Created = { "answers": [{ session_create: { token: string; ttl_ms: string } }, Record<string, A>] };
+    // Read the clock before the first try: a retry may get the remembered response, whose TTL
+    // started then.
     const sent = notAfterNow();
     try {
-      const { answers } = await calls.change<Created>("/v1/txn:run", { then }, { signal });
-      const [{ session_create: created }, made] = answers;
+      const { "answers": responses } = await calls.change<Created>("/v1/txn:run", { then }, { signal });
+      const [{ session_create: created }, made] = responses;
       const lease = new Lease(`session ${id}`, Number(created.ttl_ms), sent);
       const session = new Session(calls, id, created.token, lease);
-      return { session, answer: Object.values(made ?? {})[0] as A };
+      return { session, response: Object.values(made ?? {})[0] as A };
     } catch (error) {
-      // It may exist although no response came. Then others would have to wait for the end of its
-      // TTL.
+      // The session may exist although no response arrived. End it, or others would have to wait
+      // for its TTL.
       const isClear = error instanceof RefusedError || error instanceof UnavailableError;
       const end = () => calls.repeat("/v1/sessions:end", { id });
-      // The request that creates it may arrive after the first call that ends it.
+      // The create request may reach the server after the first end request, so end the session
+      // twice.
       const endAgain = () => idle(END_AGAIN_MS).then(end);
       if (!isClear) void end().catch(endAgain).catch(() => {});
       throw error;
@@ -109,23 +114,24 @@ export class Session implements AsyncDisposable {
     return this.#lease.signal;
   }
 
-  /** Whether this process must stop using it. Reads the clock. */
+  /** Whether this process must stop using the session. Reads the clock. */
   get isLost(): boolean {
-    return this.#lease.why() !== undefined;
+    return this.#lease.lostReason() !== undefined;
   }
 
-  /** Throws a `LostError` if it is lost. Reads the clock. */
+  /** Throws a `LostError` if the session is lost. Reads the clock. */
   check(): void {
     this.#lease.check();
   }
 
   /**
-   * Ends it and releases what it holds. If no server can be reached, that happens after its TTL.
+   * Ends the session and releases what it holds. If no server can be reached, that happens after
+   * its TTL.
    */
   async end(): Promise<void> {
     this.close();
     try {
-      await this.#calls.giveBack("/v1/sessions:end", { id: this.id, token: this.#token });
+      await this.#calls.release("/v1/sessions:end", { id: this.id, token: this.#token });
     } catch (error) {
       if (!(error instanceof SessionExpiredError)) throw error;
     }
@@ -135,14 +141,14 @@ export class Session implements AsyncDisposable {
     return this.end();
   }
 
-  /** @internal Stops the renewals, because it is about to end. */
+  /** @internal Stops the renewals, because the session is about to end. */
   close(): void {
     this.#lease.end("this process has ended it");
   }
 
-  /** @internal Why it is lost. */
-  get why(): string | undefined {
-    return this.#lease.why();
+  /** @internal Why the session is lost, or `undefined` if it is not. */
+  get lostReason(): string | undefined {
+    return this.#lease.lostReason();
   }
 
   /** @internal Whether a caller with a higher priority waits for this lock. */
@@ -153,14 +159,14 @@ export class Session implements AsyncDisposable {
   #renew(tryMs: number): Promise<boolean> {
     const body = { sessions: [{ id: this.id, token: this.#token }] };
     type Renewed = { renewals: Renewal[] };
-    return this.#calls.renew<Renewed>("/v1/sessions:renew", body, tryMs, this.signal, (answer, error, sent) => {
-      const renewal = answer?.renewals[0];
+    return this.#calls.renew<Renewed>("/v1/sessions:renew", body, tryMs, this.signal, (response, error, sent) => {
+      const renewal = response?.renewals[0];
       const hasEnded = error instanceof SessionExpiredError || renewal?.error?.code === "SESSION_EXPIRED";
       if (hasEnded) this.#lease.end("the server says that it has ended");
       if (renewal === undefined || renewal.error) return false;
       this.#lease.renewed(Number(renewal.ttl_ms), sent);
       this.#yields = renewal.should_yield;
-      // If this fails, the next renewal checks again.
+      // If this check fails, the next renewal repeats it.
       void this.#checkHolders(tryMs).catch(() => {});
       return true;
     });

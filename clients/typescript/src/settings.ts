@@ -3,7 +3,7 @@
 //
 // There is always a value. At the start it comes from the service, or from the file if no server
 // can be reached, or else it is the default. If `parse` throws for a new version, the old value
-// stays. `isStale` says whether the value may be outdated.
+// stays. `isStale` reports whether the value may be outdated.
 //
 // The file is replaced atomically, and has a checksum. All clients of Tenure use the same format.
 
@@ -41,7 +41,7 @@ interface Event {
   version?: Version;
 }
 
-/** Servers send something every 5 s. After this time without it, the stream is opened again. */
+/** Servers send an event at least every 5 s. After this much silence, the stream is reopened. */
 const SILENCE_MS = 12_000;
 const [PAUSE_MIN_MS, PAUSE_MAX_MS] = [100, 2000];
 /** The second line of the file, after its checksum. */
@@ -92,19 +92,21 @@ export class Settings<T> implements Disposable {
   }
 
   async #start(): Promise<void> {
-    let why: unknown;
+    let reason: unknown;
     try {
       const { version } = await this.#calls.read<{ version: Version }>("/v1/configs:get", this.#request);
       if (await this.#take(version)) return;
-      why = new UnavailableError("settings", `version ${version.version} of \`${this.name}\` cannot be read`);
+      reason = new UnavailableError("settings", `version ${version.version} of \`${this.name}\` cannot be read`);
     } catch (error) {
-      why = error;
+      reason = error;
     }
     const kept = await this.#load();
     if (kept !== undefined && this.#use(kept, this.#parse(kept))) return;
-    if (!("default" in this.#options)) throw why;
+    if (!("default" in this.#options)) throw reason;
     this.#value = this.#options.default;
-    if (!(why instanceof NotFoundError)) warn(`\`${this.name}\` starts with its default: ${(why as Error).message}`);
+    if (!(reason instanceof NotFoundError)) {
+      warn(`\`${this.name}\` starts with its default: ${(reason as Error).message}`);
+    }
   }
 
   get #request(): Body {
@@ -124,7 +126,7 @@ export class Settings<T> implements Disposable {
           this.#isStale = !isGiven;
         }
       } catch (error) {
-        // It may be allowed later, so it tries again, but warns only once.
+        // The refusal may be lifted later, so keep retrying, but warn only once.
         const { message } = error as Error;
         if (error instanceof RefusedError && !error.retryable && message !== refusal) {
           warn(`\`${this.name}\` cannot be followed: ${message}`);
@@ -154,7 +156,10 @@ export class Settings<T> implements Disposable {
     }
   }
 
-  /** Stores the version before it uses it: after a restart, the program has no older settings than before. */
+  /**
+   * Writes the version to the file before using it, so that a restarted program never has older
+   * settings than before.
+   */
   async #take(version: Version): Promise<boolean> {
     const parsed = this.#parse(version);
     if (parsed === undefined) return false;
@@ -189,7 +194,7 @@ export class Settings<T> implements Disposable {
       text = await readFile(file, "utf8");
     } catch (error) {
       const { code, message } = error as NodeJS.ErrnoException;
-      // It does not exist before the first start.
+      // A missing file is normal before the first start.
       if (code !== "ENOENT") warn(`${file} cannot be read: ${message}`);
       return undefined;
     }
@@ -209,12 +214,12 @@ async function write(path: string, name: string, { version, revision, content }:
   const file = await realpath(path).catch(() => path);
   const before = await stat(file).catch(() => undefined);
   const beside = `${file}.${process.pid}.part`;
-  // Settings may contain secrets.
+  // Create the file as private, because settings may contain secrets.
   const handle = await open(beside, "w", 0o600);
   try {
     await handle.writeFile(`${digest(text)}\n${text}`);
     if (before !== undefined) {
-      // Separately, because a user may be allowed to set the group, but not the owner.
+      // Set group and owner separately, because a user may be allowed to set only the group.
       await handle.chown(-1, before.gid).catch(() => {});
       await handle.chown(before.uid, -1).catch(() => {});
       await handle.chmod(before.mode & 0o7777);
@@ -226,7 +231,9 @@ async function write(path: string, name: string, { version, revision, content }:
   await rename(beside, file);
 }
 
-/** The service has already checked settings that must be JSON. */
+/**
+ * Parses JSON, and falls back to text. The server has already validated settings that must be JSON.
+ */
 function jsonOrText<T>(content: string): T {
   try {
     return JSON.parse(content) as T;

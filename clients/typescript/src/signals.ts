@@ -25,7 +25,7 @@ export function sleep(ms: number, signal?: AbortSignal): Promise<void> {
   return pause(ms, signal, false);
 }
 
-/** The same for the background: it does not keep the process alive. */
+/** Like `sleep`, but does not keep the process alive. For background work. */
 export function idle(ms: number, signal?: AbortSignal): Promise<void> {
   return pause(ms, signal, true);
 }

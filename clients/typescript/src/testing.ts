@@ -26,10 +26,10 @@ export interface TestServer extends AsyncDisposable {
   readonly client: Client;
   /**
    * Ends the running attempt of `once` or of a request, as if its process had died. The next caller
-   * gets what `onDeath` says.
+   * is handled according to `onDeath`.
    *
-   * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A second
-   * attempt is used to fence it, so the next one has the number 3.
+   * The attempt cannot report any more: if its work returns, `once` throws a `FencedError`. A
+   * second attempt is used to fence it, so the next one has the number 3.
    */
   expireAttempt(key: IdempotencyKey): Promise<void>;
   /**
@@ -45,7 +45,9 @@ type Hook = (cleanUp: () => Promise<void>) => unknown;
 /** The context of a test in `node:test` or in Vitest. */
 export type TestContext = { after: Hook } | { onTestFinished: Hook };
 
-/** These do not say where a client connects. */
+/**
+ * The variables that stay set during a test, because they do not affect where a client connects.
+ */
 const KEPT = ["TENURE_BINARY", "TENURE_SERVICE"];
 let isRunning = false;
 
@@ -85,7 +87,7 @@ export async function tenureServer(context?: TestContext): Promise<TestServer> {
 }
 
 async function expireAttempt(client: Client, text: string): Promise<void> {
-  // The service has sorted the fields.
+  // Ignore the order of the fields, because the server has sorted them.
   const sorted = (key: string) => key.split(",").sort().join();
   type Listed = { records: { key: string; [field: string]: unknown }[] };
   const { records } = await client.read<Listed>("idempotency", { all_scopes: true, state: "running", limit: 1000 });
@@ -96,8 +98,8 @@ async function expireAttempt(client: Client, text: string): Promise<void> {
     { idempotency_fail: { scope, key, attempt, retryable: true } },
     { idempotency_begin: { scope, key, on_death, retention_ms, fingerprint, note } },
   ];
-  type Replaced = { answers: [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
-  const { granted } = (await client.change<Replaced>("txn:run", { then })).answers[1].idempotency_begin;
+  type Replaced = { "answers": [unknown, { idempotency_begin: { granted: { attempt: string } } }] };
+  const { granted } = (await client.change<Replaced>("txn:run", { then }))["answers"][1].idempotency_begin;
   await client.change("idempotency:fail", { scope, key, attempt: granted.attempt, unknown: true });
 }
 
@@ -118,7 +120,7 @@ async function launch(): Promise<{ endpoint: string; kill: () => Promise<void> }
   let [output, log] = ["", ""];
   child.stderr.on("data", (text) => (log += text));
   const endpoint = await new Promise<string>((resolve, reject) => {
-    const fail = (why: string) => reject(new TenureError("UNAVAILABLE", why));
+    const fail = (reason: string) => reject(new TenureError("UNAVAILABLE", reason));
     const hint = "run `npm install --save-dev tenure-server`, or set TENURE_BINARY to the program's path";
     child.on("error", (error) => fail(`\`tenure\` cannot be started (${error.message}): ${hint}`));
     child.once("close", () => fail(`\`${binary} serve --dev\` has failed: ${log}`));

@@ -1,7 +1,7 @@
 // Several changes in one step, or none.
 
 import type { Body } from "./calls.js";
-import type { Held } from "./held.js";
+import type { LockGuard } from "./lock.js";
 import { lockHeld, type WireRecord } from "./keys.js";
 import { withCheckedKeys } from "./once-keys.js";
 import { Job } from "./queue.js";
@@ -47,8 +47,8 @@ export type Change = {
 
 export interface Transaction {
   /** Unless these locks and jobs are still held, nothing happens (`FencedError`). */
-  require?: readonly (Held | Job)[] | undefined;
-  /** If all of them are true, `then` happens, and otherwise `else`. */
+  require?: readonly (LockGuard | Job)[] | undefined;
+  /** If all these conditions are true, `then` runs. Otherwise `else` runs. */
   if?: readonly Condition[] | undefined;
   then?: readonly Change[] | undefined;
   else?: readonly Change[] | undefined;
@@ -58,7 +58,7 @@ export interface TransactionResult {
   /** Whether `then` happened. */
   succeeded: boolean;
   /** The responses to the changes, in the same order, with the names of the HTTP API. */
-  answers: Record<string, Body>[];
+  "answers": Record<string, Body>[];
   /** The first condition that was not true, and what the server found instead. */
   failed?: { index: number; message: string; facts: Record<string, string>; current?: WireRecord };
 }
@@ -68,7 +68,7 @@ export function wire(transaction: Transaction): Body {
   return { requires: require.map(required), ...(withCheckedKeys({ compares, then, otherwise }) as Body) };
 }
 
-function required(it: Held | Job): Condition {
+function required(it: LockGuard | Job): Condition {
   it.check();
   return it instanceof Job ? { receipt_valid: it.receipt } : { lock_held: lockHeld(it) };
 }

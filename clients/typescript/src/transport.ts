@@ -3,9 +3,9 @@
 // Renewals, waits and all other calls use separate connections, so that a renewal never waits
 // behind other calls, and a release never waits behind waiting callers.
 //
-// Quick calls that are made in the same turn of the event loop share a request, in which the server
-// answers each call for itself. A caller that gives up does not affect the others, and its call is
-// not sent later.
+// Quick calls that are made in the same iteration of the event loop share a request, in which the
+// server responds to each call separately. A caller that gives up does not affect the others, and
+// its call is not sent later.
 //
 // Connections never keep the process alive. The timer of a call does.
 
@@ -15,7 +15,7 @@ import { setImmediate } from "node:timers";
 import tls from "node:tls";
 
 import { InvalidError } from "./errors.js";
-import { AnswerReader } from "./http.js";
+import { ResponseReader } from "./http.js";
 import { onAbort } from "./signals.js";
 
 /** Which connections a call uses. */
@@ -27,7 +27,7 @@ const CONNECTIONS_MAX: Record<Lane, number> = { calls: 64, waits: 1000, renewals
 const IDLE_MS = 60_000;
 /** How long a server may take to accept a connection. */
 const CONNECT_MS = 1000;
-const ANSWER_BYTES_MAX = 64 << 20;
+const RESPONSE_BYTES_MAX = 64 << 20;
 /** The limits of servers are 128 calls and 1 MiB. A character has up to three bytes. */
 const BATCH_CALLS_MAX = 128;
 const BATCH_CHARACTERS_MAX = 256 << 10;
@@ -45,12 +45,12 @@ export interface TlsOptions {
   ca?: string | undefined;
   /** The certificate of this client, which identifies its user. */
   cert?: string | undefined;
-  /** Its key. Default: in the same file. */
+  /** The private key of `cert`. Default: read from `cert`. */
   key?: string | undefined;
 }
 
-/** No response came. */
-export class Silence extends Error {
+/** A try got no usable response. */
+export class NoResponseError extends Error {
   constructor(
     message: string,
     /** Whether the server may have received the request. */
@@ -67,15 +67,15 @@ export interface Exchange {
   body: string | undefined;
   timeoutMs: number;
   signal?: AbortSignal | undefined;
-  /** Whether it may be part of a batch. */
+  /** Whether the call may be part of a batch. */
   mayBatch?: boolean;
-  /** More lines for the head of the request. */
+  /** Extra header lines for the request. */
   headers?: string;
   /** Gets the body of a response with status 200 as it arrives. Then the response has no `json`. */
   onStream?: (part: Uint8Array) => void;
 }
 
-export interface Answer {
+export interface ApiResponse {
   status: number;
   /** `undefined` if the body is not JSON. */
   json: any;
@@ -85,32 +85,32 @@ export interface Answer {
 class Call {
   isSent = false;
   isOver = false;
-  /** The request that it is part of. */
+  /** The HTTP request that carries this call. */
   request: Request | undefined;
   readonly #timer: NodeJS.Timeout | undefined;
   readonly #forget: (() => void) | undefined;
 
   constructor(
-    readonly what: Exchange,
-    readonly resolve: (answer: Answer) => void,
+    readonly exchange: Exchange,
+    readonly resolve: (response: ApiResponse) => void,
     readonly reject: (error: unknown) => void,
   ) {
-    const { timeoutMs, signal } = what;
+    const { timeoutMs, signal } = exchange;
     if (timeoutMs !== Infinity) this.#timer = setTimeout(() => this.fail("no response in time"), timeoutMs);
     if (signal) this.#forget = onAbort(signal, () => this.fail("it was aborted"));
   }
 
-  answer(answer: Answer): void {
+  respond(response: ApiResponse): void {
     this.#end();
-    this.resolve(answer);
+    this.resolve(response);
   }
 
-  fail(why: string): void {
+  fail(reason: string): void {
     if (this.isOver) return;
     this.#end();
-    const { signal } = this.what;
-    this.reject(signal?.aborted ? signal.reason : new Silence(why, this.isSent));
-    // This also ends a wait at the server.
+    const { signal } = this.exchange;
+    this.reject(signal?.aborted ? signal.reason : new NoResponseError(reason, this.isSent));
+    // Close the connection once all of its calls have ended. This also ends a wait on the server.
     if (this.request?.calls.every(({ isOver }) => isOver)) this.request.socket?.destroy();
   }
 
@@ -121,10 +121,10 @@ class Call {
   }
 }
 
-/** One call, or a batch. */
+/** One HTTP request, which carries a single call or a batch. */
 interface Request {
   calls: Call[];
-  /** Set while it has a connection. */
+  /** Set while the request has a connection. */
   socket: net.Socket | undefined;
 }
 
@@ -165,13 +165,15 @@ export class Server {
     this.#pools = { calls: pool("calls"), waits: pool("waits"), renewals: pool("renewals") };
   }
 
-  /** Sends a call and reads its response. Throws `Silence`, or the reason of the signal. */
-  exchange(what: Exchange): Promise<Answer> {
+  /** Sends a call and reads its response. Throws `NoResponseError`, or the reason of the signal. */
+  exchange(exchange: Exchange): Promise<ApiResponse> {
     return new Promise((resolve, reject) => {
-      what.signal?.throwIfAborted();
-      const call = new Call(what, resolve, reject);
-      const size = what.body?.length ?? Infinity;
-      if (!what.mayBatch || !this.#acceptsBatches || size > CALL_CHARACTERS_MAX) return this.#start(what.lane, [call]);
+      exchange.signal?.throwIfAborted();
+      const call = new Call(exchange, resolve, reject);
+      const size = exchange.body?.length ?? Infinity;
+      if (!exchange.mayBatch || !this.#acceptsBatches || size > CALL_CHARACTERS_MAX) {
+        return this.#start(exchange.lane, [call]);
+      }
       if (this.#batch.length === BATCH_CALLS_MAX || this.#batchCharacters + size > BATCH_CHARACTERS_MAX) this.#flush();
       if (this.#batch.length === 0) setImmediate(this.#flush);
       this.#batch.push(call);
@@ -182,10 +184,10 @@ export class Server {
   }
 
   /** Ends all calls and connections. */
-  close(why: string): void {
-    for (const call of this.#batch) call.fail(why);
+  close(reason: string): void {
+    for (const call of this.#batch) call.fail(reason);
     for (const { waiting, sockets } of Object.values(this.#pools)) {
-      for (const { calls } of waiting) calls.forEach((call) => call.fail(why));
+      for (const { calls } of waiting) calls.forEach((call) => call.fail(reason));
       for (const socket of sockets) socket.destroy();
     }
   }
@@ -220,7 +222,7 @@ export class Server {
     }
   }
 
-  /** Opens a connection for a request. After the response, it joins the idle ones. */
+  /** Opens a connection for a request. After the response, the connection becomes idle. */
   #connect(pool: Pool, first: Request): void {
     const to = { host: this.#host, port: this.#port };
     const servername = net.isIP(to.host) ? undefined : to.host;
@@ -230,40 +232,40 @@ export class Server {
     pool.sockets.add(socket);
     first.socket = socket;
     let request: Request | undefined = first;
-    let reader: AnswerReader | undefined;
+    let reader: ResponseReader | undefined;
     let parts: Buffer[] = [];
 
     const send: Connection = (next) => {
       request = next;
       next.socket = socket;
       next.calls = next.calls.filter(({ isOver }) => !isOver);
-      const onStream = next.calls[0]?.what.onStream;
+      const onStream = next.calls[0]?.exchange.onStream;
       let size = 0;
-      reader = new AnswerReader((part) => {
+      reader = new ResponseReader((part) => {
         if (onStream && reader?.status === 200) return onStream(part);
         parts.push(part);
         size += part.length;
-        if (size > ANSWER_BYTES_MAX) throw new Error("the response is too long");
+        if (size > RESPONSE_BYTES_MAX) throw new Error("the response is too long");
       });
       for (const call of next.calls) call.isSent = true;
       socket.write(this.#encode(next.calls));
     };
-    const finish = ({ status, isReusable }: AnswerReader) => {
+    const finish = ({ status, isReusable }: ResponseReader) => {
       const [done, body] = [request as Request, parts.length === 1 ? (parts[0] as Buffer) : Buffer.concat(parts)];
       request = reader = done.socket = undefined;
       parts = [];
       // A server may refuse a long request while the rest is still being sent.
       if (isReusable && socket.writableLength === 0) pool.idle.push(send);
       else socket.destroy();
-      this.#answer(done.calls, { status, json: parse(body) });
+      this.#respond(done.calls, { status, json: parse(body) });
       this.#dispatch(pool);
     };
-    const drop = (why: string) => {
+    const drop = (reason: string) => {
       if (!pool.sockets.delete(socket)) return;
       clearTimeout(connecting);
       socket.destroy();
       pool.idle = pool.idle.filter((other) => other !== send);
-      for (const call of request?.calls ?? []) call.fail(why);
+      for (const call of request?.calls ?? []) call.fail(reason);
       this.#dispatch(pool);
     };
 
@@ -279,7 +281,7 @@ export class Server {
     });
     socket.on("data", (bytes: Buffer) => {
       try {
-        if (reader === undefined) drop("it answers without a request");
+        if (reader === undefined) drop("it responds without a request");
         else if (reader.read(bytes)) finish(reader);
       } catch (error) {
         drop((error as Error).message);
@@ -295,10 +297,11 @@ export class Server {
   }
 
   #encode(calls: Call[]): string {
-    let { path, body, headers = "" } = (calls[0] as Call).what;
+    let { path, body, headers = "" } = (calls[0] as Call).exchange;
     if (calls.length > 1) {
       path = "/v1/batch";
-      body = `{"calls":[${calls.map(({ what }) => `{"path":"${what.path}","body":${what.body}}`).join(",")}]}`;
+      const parts = calls.map(({ exchange }) => `{"path":"${exchange.path}","body":${exchange.body}}`);
+      body = `{"calls":[${parts.join(",")}]}`;
     }
     const head = `${path} HTTP/1.1\r\n${this.#headers}${headers}`;
     if (body === undefined) return `GET ${head}\r\n`;
@@ -306,19 +309,19 @@ export class Server {
   }
 
   /** Gives each call of a request its response. */
-  #answer(calls: Call[], whole: Answer): void {
+  #respond(calls: Call[], whole: ApiResponse): void {
     if (calls.length > 1 && whole.status === 404) {
       // The server is older, or a proxy does not know the path. No call was carried out.
       this.#acceptsBatches = false;
       for (const call of calls) this.#start("calls", [call]);
     } else if (calls.length > 1 && whole.status < 400) {
-      const { answers } = whole.json ?? {};
+      const responses = whole.json?.["answers"];
       calls.forEach((call, at) => {
-        const own = answers?.length === calls.length ? answers[at] : undefined;
-        call.answer({ status: own?.status ?? whole.status, json: own?.body });
+        const own = responses?.length === calls.length ? responses[at] : undefined;
+        call.respond({ status: own?.status ?? whole.status, json: own?.body });
       });
     } else {
-      for (const call of calls) call.answer(whole);
+      for (const call of calls) call.respond(whole);
     }
   }
 }

@@ -20,7 +20,7 @@ test("users, passwords, namespaces and TLS", async () => {
   assert.equal((await client.get("colour"))?.value, "blue");
   const stranger = new Client({ endpoints: `https://${address}` });
   let error: unknown;
-  // A server that is too busy for a handshake shows no certificate.
+  // A server that is too busy for a handshake presents no certificate.
   await until("a handshake", async () => {
     const getting = stranger.get("colour");
     skip(SOON_MS);
@@ -41,7 +41,7 @@ test("users, passwords, namespaces and TLS", async () => {
   assert.equal(await known.get("colour"), undefined);
   await known.lock("jobs/nightly", (held) => known.put("colour", "green", { requireLock: held }));
 
-  // Taking a lock requires no other right.
+  // Taking a lock requires no other permission.
   await known.change("roles:add", { name: "locker" });
   const permission = { kind: "locks", prefix: "jobs/", write: true, namespace: "team" };
   await known.change("roles:grant", { name: "locker", permission });

@@ -9,7 +9,7 @@ import { after, test } from "node:test";
 
 import { Client, ConflictError } from "tenure-client";
 
-import { AnswerReader } from "../src/http.js";
+import { ResponseReader } from "../src/http.js";
 import { serve } from "./server.js";
 
 const { client: direct, address } = await serve();
@@ -24,9 +24,9 @@ async function watched(onBatch?: OnBatch) {
     const [path, body] = [request.url as string, await text(request)];
     requests.push({ path, body: JSON.parse(body) });
     const forward = async () => {
-      const answer = await fetch(`http://${address}${path}`, { method: "POST", body });
-      response.statusCode = answer.status;
-      return answer.text();
+      const upstream = await fetch(`http://${address}${path}`, { method: "POST", body });
+      response.statusCode = upstream.status;
+      return upstream.text();
     };
     if (path === "/v1/batch" && onBatch) await onBatch(forward, response);
     else response.end(await forward());
@@ -56,7 +56,7 @@ test("calls that are made together share a request, and each gets its own respon
   assert.deepEqual(paths(), ["/v1/kv:put", "/v1/batch"]);
 });
 
-test("the first calls of a long turn are sent before its end", async () => {
+test("the first calls of a long loop iteration are sent before its end", async () => {
   const { client, requests } = await watched();
   await Promise.all(Array.from({ length: 100 }, (_, at) => client.get(`many/${at}`)));
   const sizes = requests.map(({ body }) => body.calls.length).sort();
@@ -132,7 +132,7 @@ test("a free lock takes one round trip, even with a wait", async () => {
 
 test("a response is read however it is framed and divided", () => {
   const chunks = "2;a=b\r\nhe\r\n3\r\nllo\r\n0\r\nTrailer: 1\r\n\r\n";
-  for (const [answer, end] of [
+  for (const [raw, end] of [
     ["HTTP/1.1 200 OK\r\nX-Content-Length: 1\r\nContent-Length: 5\r\n\r\nhello", "reusable"],
     [`HTTP/1.1 103 Early Hints\r\n\r\nHTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n${chunks}`, "reusable"],
     ["HTTP/1.1 200 OK\r\ncontent-length: 5\r\nConnection: close\r\n\r\nhello", "complete"],
@@ -140,16 +140,16 @@ test("a response is read however it is framed and divided", () => {
     ["HTTP/1.1 200 OK\r\ncontent-length: 6\r\n\r\nhello", "incomplete"],
     ["HTTP/1.0 200 OK\r\n\r\nhello", "with the connection"],
   ] as const) {
-    for (let size = 1; size <= answer.length; size++) {
+    for (let size = 1; size <= raw.length; size++) {
       let [body, isComplete] = ["", false];
-      const reader = new AnswerReader((part) => (body += part));
-      for (let at = 0; at < answer.length; at += size) {
-        isComplete = reader.read(Buffer.from(answer.slice(at, at + size)));
+      const reader = new ResponseReader((part) => (body += part));
+      for (let at = 0; at < raw.length; at += size) {
+        isComplete = reader.read(Buffer.from(raw.slice(at, at + size)));
       }
       const open = reader.endsWithConnection ? "with the connection" : "incomplete";
       const found = !isComplete ? open : reader.isReusable ? "reusable" : "complete";
-      assert.deepEqual([reader.status, body, found], [200, "hello", end], answer);
+      assert.deepEqual([reader.status, body, found], [200, "hello", end], raw);
     }
   }
-  assert.throws(() => new AnswerReader(() => {}).read(Buffer.from("SSH-2.0\r\n\r\n")), /not HTTP/);
+  assert.throws(() => new ResponseReader(() => {}).read(Buffer.from("SSH-2.0\r\n\r\n")), /not HTTP/);
 });

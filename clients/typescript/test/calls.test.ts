@@ -8,41 +8,41 @@ import { describe, test } from "node:test";
 import { Client, ConflictError, InvalidError, RefusedError, UnavailableError, UnknownError } from "tenure-client";
 
 import { LONG_MS, skip, SOON_MS } from "./patience.js";
-import { block, nowhere, serve, soon, until, Way } from "./server.js";
+import { block, nowhere, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 
 describe("calls", { concurrency: true }, () => {
   test("a change whose responses are lost happens once", async () => {
-    const way = await Way.to(address);
-    const unlucky = new Client({ endpoints: way.address });
-    way.losesAnswers = true;
+    const proxy = await TestProxy.to(address);
+    const unlucky = new Client({ endpoints: proxy.address });
+    proxy.losesResponses = true;
     const adding = unlucky.counter("lost").add(1);
     await until("it has happened", async () => (await client.counter("lost").get()) === 1);
-    way.losesAnswers = false;
+    proxy.losesResponses = false;
     assert.equal(await adding, 1);
     assert.equal(await client.counter("lost").get(), 1);
   });
 
   test("if a server is silent, the next one is used", async () => {
-    const way = await Way.to(address);
-    way.isFrozen = true;
+    const proxy = await TestProxy.to(address);
+    proxy.isFrozen = true;
     // Each try gets a third of the timeout.
-    const either = new Client({ endpoints: [way.address, address], timeout: "18s" });
+    const either = new Client({ endpoints: [proxy.address, address], timeout: "18s" });
     await either.put("either", "1");
-    const before = way.count();
+    const before = proxy.count();
     await either.put("either", "2");
-    assert.equal(way.count(), before, "the next call goes to the server that answered");
+    assert.equal(proxy.count(), before, "the next call goes to the server that responded");
   });
 
   test("a call can be aborted, even before it begins", async () => {
     const stop = new AbortController();
     const { resume } = await client.read<any>("watch:poll", { key: "none" });
-    const way = await Way.to(address);
-    way.isFrozen = true;
+    const proxy = await TestProxy.to(address);
+    proxy.isFrozen = true;
     const poll = { key: "none", resume, wait_ms: LONG_MS };
-    const polling = new Client({ endpoints: way.address }).read("watch:poll", poll, { signal: stop.signal });
-    await until("it is sent", () => way.count());
+    const polling = new Client({ endpoints: proxy.address }).read("watch:poll", poll, { signal: stop.signal });
+    await until("it is sent", () => proxy.count());
     stop.abort(new Error("enough"));
     await assert.rejects(soon("the abort", polling), /enough/);
     await assert.rejects(client.put("aborted", "1", { signal: stop.signal }), /enough/);
@@ -144,19 +144,19 @@ describe("calls", { concurrency: true }, () => {
   });
 });
 
-test("a change is unknown if it was never answered, and unavailable if it was never sent", async () => {
-  const way = await Way.to(address);
-  const unlucky = new Client({ endpoints: way.address });
-  way.isFrozen = true;
-  const unanswered = async (call: string, calling: Promise<unknown>) => {
-    await until("it is sent", () => way.count(call));
+test("a change is unknown if it got no response, and unavailable if it was never sent", async () => {
+  const proxy = await TestProxy.to(address);
+  const unlucky = new Client({ endpoints: proxy.address });
+  proxy.isFrozen = true;
+  const withoutResponse = async (call: string, calling: Promise<unknown>) => {
+    await until("it is sent", () => proxy.count(call));
     skip(SOON_MS);
-    way.cut();
+    proxy.cut();
     await calling;
   };
-  await assert.rejects(unanswered("kv:put", unlucky.put("unknown", "1")), UnknownError);
+  await assert.rejects(withoutResponse("kv:put", unlucky.put("unknown", "1")), UnknownError);
   // A read changes nothing, so its outcome cannot be unknown.
-  await assert.rejects(unanswered("kv:get", unlucky.get("unknown")), UnavailableError);
+  await assert.rejects(withoutResponse("kv:get", unlucky.get("unknown")), UnavailableError);
   const putting = new Client({ endpoints: nowhere }).put("unavailable", "1");
   skip(SOON_MS);
   await assert.rejects(putting, (error) => {
@@ -181,13 +181,13 @@ test("a response that is not from a member does not count", async () => {
 });
 
 test("a process that was busy while it connected keeps the connection", async () => {
-  const way = await Way.to(address);
-  const reading = new Client({ endpoints: way.address }).read("status", {});
+  const proxy = await TestProxy.to(address);
+  const reading = new Client({ endpoints: proxy.address }).read("status", {});
   await new Promise((connecting) => process.nextTick(connecting));
   // Longer than a server may take to accept a connection. Timers run next.
   await new Promise((ended) => setImmediate(() => ended(block(1100))));
   await reading;
-  assert.equal(way.connections, 1);
+  assert.equal(proxy.connections, 1);
 });
 
 test("a value that is far too large is refused, and does not end the process", async () => {

@@ -30,7 +30,7 @@ test("the package is installed into an empty directory, and the first program of
   // Jest, and Node.js before 20.19, cannot `require` an ES module.
   const early = ["--no-experimental-require-module", "-e", 'new (require("tenure-client").Client)()'];
   await run(process.execPath, early, { cwd: directory });
-  // Older compilers and bundlers read these, and not `exports`.
+  // Older compilers and bundlers read `main` and `types`, and not `exports`.
   const { main, types } = JSON.parse(readFileSync(join(directory, "node_modules/tenure-client/package.json"), "utf8"));
   for (const file of [main, types]) accessSync(join(directory, "node_modules/tenure-client", file));
   const strict = ["--strict", "--noEmit", "--target", "es2022", "--module", "nodenext", "--types", ""];

@@ -9,7 +9,7 @@ import { format } from "node:util";
 import { Client, InFlightError, type Job, JobError, LostError, NeedsReconcileError, UnknownError } from "tenure-client";
 
 import { LONG, LONG_MS, RENEWAL_MS, skip, SOON_MS } from "./patience.js";
-import { block, serve, soon, until, Way } from "./server.js";
+import { block, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 
@@ -17,7 +17,7 @@ const logged: string[] = [];
 mock.method(console, "error", (...parts: unknown[]) => logged.push(format(...parts)));
 const logOf = (queue: string) => logged.filter((message) => message.includes(`\`${queue}\``));
 
-/** The job as the server has it. */
+/** Reads the job from the server. */
 async function jobOf(id: string): Promise<any> {
   return (await client.read<any>("jobs:get", { id })).job;
 }
@@ -90,14 +90,14 @@ describe("workers", { concurrency: true }, () => {
   });
 
   test("a worker that stops before its receive has arrived tries again to end the wait", async () => {
-    const way = await Way.to(address);
-    way.drops = (request) => request.includes("queues:receive");
+    const proxy = await TestProxy.to(address);
+    proxy.drops = (request) => request.includes("queues:receive");
     const stop = new AbortController();
-    const working = new Client({ endpoints: way.address }).worker("overtaken", { signal: stop.signal }, () => {});
-    await until("the receive", () => way.count("queues:receive") > 0);
+    const working = new Client({ endpoints: proxy.address }).worker("overtaken", { signal: stop.signal }, () => {});
+    await until("the receive", () => proxy.count("queues:receive") > 0);
     stop.abort();
-    await until("a second try", () => way.count("queues:leave") > 1);
-    way.cut();
+    await until("a second try", () => proxy.count("queues:leave") > 1);
+    proxy.cut();
     await soon("it ends", working);
   });
 
@@ -106,7 +106,7 @@ describe("workers", { concurrency: true }, () => {
     const stop = new AbortController();
     const working = client.worker("ending", { signal: stop.signal }, async (job) => {
       stop.abort();
-      // Meanwhile the worker has time to give up its job, which would fail this.
+      // Give the worker time to abandon its job, which would make these calls fail.
       for (const text of ["begun", "half"]) await job.progress(text);
       job.signal.throwIfAborted();
     });
@@ -128,17 +128,17 @@ describe("workers", { concurrency: true }, () => {
   });
 
   test("a worker continues after an outage, and repeats its last report", async () => {
-    const way = await Way.to(address);
-    const cut = new Client({ endpoints: way.address });
+    const proxy = await TestProxy.to(address);
+    const cut = new Client({ endpoints: proxy.address });
     const id = await client.enqueue("outage", "");
     const stop = new AbortController();
     const working = cut.worker("outage", { signal: stop.signal, visibility: LONG }, (job) => {
       if (job.id !== id) return;
-      way.losesAnswers = true;
-      way.cut();
+      proxy.losesResponses = true;
+      proxy.cut();
     });
     await until("the server has the ack, whose response was lost", async () => (await jobOf(id)).state === "done");
-    way.losesAnswers = false;
+    proxy.losesResponses = false;
     const second = await client.enqueue("outage", "");
     await until("the next one is done", async () => (await jobOf(second)).state === "done");
     stop.abort();
@@ -184,16 +184,16 @@ describe("workers", { concurrency: true }, () => {
   });
 
   test("each outage is logged once, with its end", async () => {
-    const [way, stop] = [await Way.to(address), new AbortController()];
-    way.isDown = true;
+    const [proxy, stop] = [await TestProxy.to(address), new AbortController()];
+    proxy.isDown = true;
     const options = { signal: stop.signal, concurrency: 3 };
-    const working = new Client({ endpoints: way.address }).worker("offline", options, () => {});
-    await until("several tries", () => way.connections > 9 && logOf("offline").length > 0);
+    const working = new Client({ endpoints: proxy.address }).worker("offline", options, () => {});
+    await until("several tries", () => proxy.connections > 9 && logOf("offline").length > 0);
     assert.equal(logOf("offline").length, 1);
-    way.isDown = false;
+    proxy.isDown = false;
     await until("the end of the outage", () => logOf("offline").length === 2);
-    way.isDown = true;
-    way.cut();
+    proxy.isDown = true;
+    proxy.cut();
     await until("the second outage", () => logOf("offline").length === 3);
     stop.abort();
     await working;
@@ -310,7 +310,7 @@ describe("once", { concurrency: true }, () => {
     ] as const) {
       const key = `death=${onDeath}`;
       const { granted } = await client.change<any>("idempotency:begin", { key, on_death: onDeath.toUpperCase() });
-      // The same as if the process had died.
+      // This has the same effect as the death of the process.
       await client.change("idempotency:fail", { key, attempt: granted.attempt, unknown: true });
       const next = client.once(key, { onDeath }, () => "done");
       if (outcome === undefined) await assert.rejects(next, NeedsReconcileError);
@@ -320,19 +320,19 @@ describe("once", { concurrency: true }, () => {
 });
 
 test("a long job is extended, and its handler can be cancelled", async () => {
-  const way = await Way.to(address);
+  const proxy = await TestProxy.to(address);
   const id = await client.enqueue("long", "");
   const stop = new AbortController();
   let received: Job | undefined;
   const options = { visibility: LONG, signal: stop.signal };
-  const working = new Client({ endpoints: way.address }).worker("long", options, async (job) => {
+  const working = new Client({ endpoints: proxy.address }).worker("long", options, async (job) => {
     received = job;
     await sleep(LONG_MS, undefined, { signal: job.signal });
   });
   try {
     await until("it runs", () => received);
     const job = received as Job;
-    await way.outlast("queues:heartbeat");
+    await proxy.outlast("queues:heartbeat");
     job.check();
     await job.progress("half");
     assert.equal((await jobOf(id)).progress, "half");
@@ -347,9 +347,9 @@ test("a long job is extended, and its handler can be cancelled", async () => {
 });
 
 test("long work keeps its attempt, which is lost once another one may begin", async () => {
-  const way = await Way.to(address);
-  const long = new Client({ endpoints: way.address }).once("long=1", { ttl: LONG }, async (attempt) => {
-    await way.outlast("idempotency:heartbeat");
+  const proxy = await TestProxy.to(address);
+  const long = new Client({ endpoints: proxy.address }).once("long=1", { ttl: LONG }, async (attempt) => {
+    await proxy.outlast("idempotency:heartbeat");
     attempt.check();
     await client.change("idempotency:delete", { key: "long=1", reason: "test" });
     skip(RENEWAL_MS);
@@ -360,19 +360,19 @@ test("long work keeps its attempt, which is lost once another one may begin", as
 });
 
 test("if the response that grants an attempt is lost, the next caller can begin", async () => {
-  const way = await Way.to(address);
-  const deaf = new Client({ endpoints: way.address });
+  const proxy = await TestProxy.to(address);
+  const deaf = new Client({ endpoints: proxy.address });
   const stop = new AbortController();
   for (const [key, giveUp, error] of [
     ["unheard=lost", () => skip(SOON_MS), UnknownError],
     ["unheard=aborted", () => stop.abort(new Error("enough")), /enough/],
   ] as const) {
-    way.losesAnswers = true;
+    proxy.losesResponses = true;
     const beginning = deaf.once(key, { ttl: LONG, signal: stop.signal }, () => assert.fail("it was not granted"));
     await until("the server has granted it", () => client.read("idempotency:get", { key }).catch(() => false));
     giveUp();
     await assert.rejects(beginning, error);
-    way.losesAnswers = false;
+    proxy.losesResponses = false;
     assert((await client.once(key, { wait: "1m" }, () => "done")).ran);
   }
 });

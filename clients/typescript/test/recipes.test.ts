@@ -11,7 +11,7 @@ import { promisify } from "node:util";
 
 import pg from "pg";
 
-import { nowhere, Program, reservePort, type Role, serve, soon, until, Way } from "./server.js";
+import { nowhere, Program, reservePort, type Role, serve, soon, until, TestProxy } from "./server.js";
 
 const run = promisify(execFile);
 const { client, address } = await serve();
@@ -24,7 +24,10 @@ const start = (recipe: string, role: Role, name = "", env = {}) =>
 
 const lockOf = async (name: string) => (await client.read<any>("locks:get", { name })).lock;
 
-/** Freezes the holder of a lock during its pause, and ends its session in place of its TTL. */
+/**
+ * Freezes the holder of a lock during its pause, and ends its session instead of waiting for its
+ * TTL.
+ */
 async function freeze(program: Program, lock: string): Promise<void> {
   await program.says("paused");
   program.kill("SIGSTOP");
@@ -45,21 +48,24 @@ const lines = (file: string): string[] => {
 const versions = "/usr/lib/postgresql";
 
 let postgres: Promise<(sql: string) => Promise<unknown>> | undefined;
-// Two tests use it, so it must not end with the test that has started it.
+// Two tests share PostgreSQL, so it must outlive the test that started it.
 let stopPostgres = async () => {};
 after(() => stopPostgres());
 
 /** Runs a query with the PostgreSQL of these tests, and returns one value. */
 const ask = async (sql: string) => (await (postgres ??= startPostgres()))(sql);
 
-/** Starts it with our functions. This process and its children find it by their environment. */
+/**
+ * Starts PostgreSQL with Tenure's guard functions. This process and its children find it through
+ * environment variables.
+ */
 async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   assert(existsSync(versions), `this test needs PostgreSQL in ${versions}`);
   const bin = join(versions, readdirSync(versions).sort().at(-1) as string, "bin");
   const directory = mkdtempSync(join(tmpdir(), "tenure-postgres-"));
   const options = { cwd: directory };
   if (process.getuid?.() === 0) {
-    // It does not run as root.
+    // PostgreSQL refuses to run as root.
     const id = async (flag: string) => Number((await run("id", [flag, "postgres"])).stdout);
     const [uid, gid] = [await id("-u"), await id("-g")];
     chownSync(directory, uid, gid);
@@ -67,10 +73,10 @@ async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   }
   const settings = ["-A", "trust", "-U", "postgres", "-E", "UTF8", "--locale=C.UTF-8", "--no-sync"];
   await run(join(bin, "initdb"), [...settings, "-D", "data"], options);
-  // It listens only on a socket in its directory, so it needs no port.
+  // PostgreSQL listens only on a socket in its directory, so it needs no port.
   const flags = ["-D", "data", "-h", "", "-p", "5432", "-c", "fsync=off", "-k", directory];
   const server = spawn(join(bin, "postgres"), flags, { ...options, stdio: "ignore" });
-  // After SIGKILL, its children and its shared memory would remain.
+  // Use SIGQUIT: SIGKILL would leave the child processes and shared memory of PostgreSQL behind.
   const stop = () => server.kill("SIGQUIT");
   process.once("exit", stop);
   const exited = once(server, "exit");
@@ -81,10 +87,10 @@ async function startPostgres(): Promise<(sql: string) => Promise<unknown>> {
   };
   Object.assign(process.env, { PGHOST: directory, PGPORT: "5432", PGUSER: "postgres", PGDATABASE: "postgres" });
   const database = new pg.Pool();
-  // Its server stops first.
+  // Ignore the error that occurs when PostgreSQL stops before this connection closes.
   database.on("error", () => {});
   const one = async (sql: string) => (await database.query({ text: sql, rowMode: "array" })).rows?.[0]?.[0];
-  await until("PostgreSQL answers", () => one("select 1").catch(() => false));
+  await until("PostgreSQL responds", () => one("select 1").catch(() => false));
   await database.query((await run(process.env["TENURE"] as string, ["guard", "sql", "postgres"])).stdout);
   return one;
 }
@@ -113,15 +119,15 @@ describe("recipes", { concurrency: true }, () => {
   test("charge once: after a kill in the middle, someone has to decide", async () => {
     const port = `${await reservePort()}`;
     const shop = start("charge-once", "dies", "", { PORT: port });
-    // The first charge may end.
+    // Let the first charge finish.
     shop.resume();
     const buy = async (key: string, card: string) => {
       const headers = { user: "ann", "idempotency-key": key, "content-type": "application/json", connection: "close" };
       const body = JSON.stringify({ card });
-      const answer = await fetch(`http://127.0.0.1:${port}/charges`, { method: "POST", headers, body }).catch(
+      const response = await fetch(`http://127.0.0.1:${port}/charges`, { method: "POST", headers, body }).catch(
         () => undefined,
       );
-      return { status: answer?.status, body: (await answer?.text()) ?? "" };
+      return { status: response?.status, body: (await response?.text()) ?? "" };
     };
     await until("the first charge", async () => (await buy("order-1", "4242")).status === 201);
     assert.deepEqual(await buy("order-1", "4242"), { status: 201, body: '{"charged":"4242"}' });
@@ -205,11 +211,11 @@ describe("recipes", { concurrency: true }, () => {
     await until("the mail", () => lines("mails.log").length === 1);
     first.kill("SIGKILL");
     // The next worker cannot reach a server at first.
-    const way = await Way.to(address);
-    way.isDown = true;
-    const second = start("worker-pool", "survives", "", { TENURE_ENDPOINTS: way.address });
-    await until("it keeps trying", () => way.connections >= 3);
-    way.isDown = false;
+    const proxy = await TestProxy.to(address);
+    proxy.isDown = true;
+    const second = start("worker-pool", "survives", "", { TENURE_ENDPOINTS: proxy.address });
+    await until("it keeps trying", () => proxy.connections >= 3);
+    proxy.isDown = false;
     const id = await client.enqueue("mails", "bob@example.org");
     const state = async () => (await client.read<any>("queues:get", { name: "mails" })).queue.done;
     await until("both are done", async () => (await state()) === "2");
@@ -223,7 +229,7 @@ describe("recipes", { concurrency: true }, () => {
     const ann = start("one-leader", "dies", "ann");
     await until("ann leads", () => lines("leaders.log").length === 1);
     const bob = start("one-leader", "freezes", "bob");
-    // On a busy machine, her short TTL may end even before the kill.
+    // On a busy machine, the first leader's short TTL may end even before the kill.
     await until("bob waits", async () => (await lockOf("scheduler")).waiter_count === "1" || bob.out);
     ann.kill("SIGKILL");
     await freeze(bob, "scheduler");

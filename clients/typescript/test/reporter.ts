@@ -16,7 +16,8 @@ export default async function* (events: AsyncIterable<TestEvent>): AsyncGenerato
   yield* Readable.from(counted()).pipe(new spec());
   for (const name of failed) {
     yield `FAIL ${name}\n`;
-    // A whole file has no name to select. The dots spare the quotes for the shell.
+    // A failed file has no test name to select. Dots replace special characters, so the pattern
+    // needs no shell quoting.
     if (!name.endsWith(".test.js")) yield `repeat: --test-name-pattern=${name.replace(/\W/g, ".")}\n`;
   }
   yield `${passed} passed, ${failed.length} failed\n`;

@@ -18,7 +18,7 @@ assert(binary, "TENURE is not set: set it to the path of `tenure`");
 
 export interface Server {
   address: string;
-  /** Its data directory. */
+  /** The server's data directory. */
   directory: string;
   client: Client;
 }
@@ -39,7 +39,9 @@ function own<C extends ChildProcess>(child: C): C {
   return child;
 }
 
-/** The roles of `program.ts`. An `impatient` program runs without it, with the real limits. */
+/**
+ * The roles of `program.ts`. An `impatient` program runs without that file, with the real limits.
+ */
 export type Role = "survives" | "pauses" | "freezes" | "dies" | "impatient";
 
 /** A program for Node.js that ends with this process. */
@@ -59,7 +61,7 @@ export class Program {
     this.#closed = new Promise((closed) => this.#process.once("close", closed));
   }
 
-  /** Its exit code. */
+  /** The program's exit code. */
   get ended(): Promise<number | null> {
     return soon("the end of a program", this.#closed);
   }
@@ -119,25 +121,25 @@ export async function reservePort(): Promise<number> {
 export const nowhere = `127.0.0.1:${await reservePort()}`;
 
 /** A proxy in front of a server. */
-export class Way {
-  /** Instead of sending a response, it breaks the connection. */
-  losesAnswers = false;
-  /** It drops everything in both directions. */
+export class TestProxy {
+  /** Breaks the connection instead of forwarding a response. */
+  losesResponses = false;
+  /** Drops all traffic in both directions. */
   isFrozen = false;
-  /** It closes each new connection. */
+  /** Closes each new connection. */
   isDown = false;
-  /** It drops the requests for which this returns true. */
+  /** Drops the requests for which this function returns true. */
   drops = (_request: string) => false;
   /** The number of connections so far. */
   connections = 0;
   /** Everything that callers have sent. */
   #sent = "";
   readonly #open = new Set<net.Socket>();
-  readonly #door: net.Server;
+  readonly #listener: net.Server;
 
   private constructor(to: string) {
     const [host, port] = to.split(":");
-    this.#door = net.createServer((caller) => {
+    this.#listener = net.createServer((caller) => {
       this.connections += 1;
       if (this.isDown) return void caller.destroy();
       const server = net.connect(Number(port), host);
@@ -157,22 +159,22 @@ export class Way {
       });
       server.on("data", (bytes) => {
         if (this.isFrozen) return;
-        if (this.losesAnswers) caller.destroy();
+        if (this.losesResponses) caller.destroy();
         else caller.write(bytes);
       });
     });
   }
 
-  static async to(server: string): Promise<Way> {
-    const way = new Way(server);
-    way.#door.listen(0, "127.0.0.1");
-    await new Promise((ready) => way.#door.once("listening", ready));
-    after(() => way.close());
-    return way;
+  static async to(server: string): Promise<TestProxy> {
+    const proxy = new TestProxy(server);
+    proxy.#listener.listen(0, "127.0.0.1");
+    await new Promise((ready) => proxy.#listener.once("listening", ready));
+    after(() => proxy.close());
+    return proxy;
   }
 
   get address(): string {
-    return `127.0.0.1:${(this.#door.address() as net.AddressInfo).port}`;
+    return `127.0.0.1:${(this.#listener.address() as net.AddressInfo).port}`;
   }
 
   /** How many requests contained a text, such as the name of a call. */
@@ -194,24 +196,24 @@ export class Way {
   }
 
   close(): void {
-    this.#door.close();
+    this.#listener.close();
     this.cut();
   }
 }
 
 /** Waits until a condition is true. */
-export async function until(what: string, isSo: () => unknown): Promise<void> {
+export async function until(description: string, isSo: () => unknown): Promise<void> {
   const end = performance.now() + SOON_MS;
   while (!(await isSo())) {
-    assert(performance.now() < end, `not within ${SOON_MS} ms: ${what}`);
+    assert(performance.now() < end, `not within ${SOON_MS} ms: ${description}`);
     await new Promise((next) => setTimeout(next, 20));
   }
 }
 
 /** Waits for a promise, and fails if it hangs. */
-export function soon<T>(what: string, promise: Promise<T>): Promise<T> {
+export function soon<T>(description: string, promise: Promise<T>): Promise<T> {
   return new Promise((resolve, reject) => {
-    const timer = setTimeout(() => reject(new Error(`not within ${SOON_MS} ms: ${what}`)), SOON_MS);
+    const timer = setTimeout(() => reject(new Error(`not within ${SOON_MS} ms: ${description}`)), SOON_MS);
     void promise.then(resolve, reject).finally(() => clearTimeout(timer));
   });
 }

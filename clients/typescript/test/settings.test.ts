@@ -8,7 +8,7 @@ import { after, describe, test } from "node:test";
 
 import { Client, NotFoundError, UnavailableError } from "tenure-client";
 
-import { nowhere, serve, until, Way } from "./server.js";
+import { nowhere, serve, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 const directory = mkdtempSync(join(tmpdir(), "tenure-settings-"));
@@ -50,22 +50,22 @@ describe("settings", { concurrency: true }, () => {
   });
 
   test("they survive an outage, even if a program starts during it, and follow again", async () => {
-    const way = await Way.to(address);
+    const proxy = await TestProxy.to(address);
     const file = join(directory, "kept");
     await publish("kept", { rate: 50 });
-    const there = await new Client({ endpoints: way.address }).settings("kept", { file });
+    const there = await new Client({ endpoints: proxy.address }).settings("kept", { file });
     await publish("kept", { rate: 100 });
     await until("it follows", () => there.value.rate === 100);
-    assert.equal(way.count(), 2, "a read and a stream");
-    way.isFrozen = true;
-    way.cut();
+    assert.equal(proxy.count(), 2, "a read and a stream");
+    proxy.isFrozen = true;
+    proxy.cut();
     await until("it is known to be stale", () => there.isStale);
     assert.equal(there.value.rate, 100);
     const started = await away().settings("kept", { default: { rate: 1 }, file });
     assert.deepEqual([started.value.rate, started.isStale], [100, true]);
     await publish("kept", { rate: 200 });
-    way.isFrozen = false;
-    way.cut();
+    proxy.isFrozen = false;
+    proxy.cut();
     await until("it follows again", () => there.value.rate === 200);
     assert(readFileSync(file, "utf8").includes("200"), "it is stored before the program sees it");
     there.close();

@@ -66,9 +66,9 @@ test("an expired attempt follows `onDeath`", async (t) => {
   const server = await tenureServer(t);
   const crash = async () => {
     await server.expireAttempt("mail");
-    throw new Error("this failure must not make a retry look safe");
+    throw new Error("this failure must not make a retry seem safe");
   };
-  await assert.rejects(production.once("mail", { onDeath: "skip" }, crash), /look safe/);
+  await assert.rejects(production.once("mail", { onDeath: "skip" }, crash), /seem safe/);
   assert((await production.once("mail", crash)).unconfirmed);
   for (const helper of [server.expireAttempt, server.revokeLock]) await assert.rejects(helper("mail"), /call this/);
 });

@@ -19,9 +19,9 @@ import fastify5, { type FastifyInstance } from "fastify";
 
 import { Client, effectKey, type IdempotentOptions, InvalidError, type Middleware, storeAfter } from "tenure-client";
 
-import { nowhere, serve, soon, until, Way } from "./server.js";
+import { nowhere, serve, soon, until, TestProxy } from "./server.js";
 
-// These have no types, or types that conflict with those of the newer version.
+// These packages have no types, or types that conflict with those of the newer version.
 const require = createRequire(import.meta.url);
 const [cors, compression, multer] = ["cors", "compression", "multer"].map((name) => require(name));
 const EXPRESS: Record<string, typeof express5> = { "express 4": require("express4"), "express 5": express5 };
@@ -41,7 +41,7 @@ after(() => {
 /** Returns the URL of the application. */
 async function listen(app: http.RequestListener): Promise<string> {
   const server = http.createServer(app).listen(0, "127.0.0.1");
-  // Otherwise it could close an idle connection just when a client uses it again.
+  // Disable the timeout, or the server could close an idle connection just when a client reuses it.
   server.keepAliveTimeout = 0;
   servers.push(server);
   await once(server, "listening");
@@ -66,9 +66,9 @@ async function send(url: string, { key, user = "ann", json, method = "POST", sig
   if (key !== undefined) headers.set("idempotency-key", key);
   if (json !== undefined) headers.set("content-type", "application/json");
   const body = json === undefined ? null : JSON.stringify(json);
-  const answer = await fetch(url, { method, headers, body, signal: signal ?? null });
-  const isReplayed = answer.headers.get("idempotent-replayed") === "true";
-  return { status: answer.status, body: await answer.text(), headers: answer.headers, isReplayed };
+  const received = await fetch(url, { method, headers, body, signal: signal ?? null });
+  const isReplayed = received.headers.get("idempotent-replayed") === "true";
+  return { status: received.status, body: await received.text(), headers: received.headers, isReplayed };
 }
 
 /** Unlike `fetch`, this neither decodes the body nor joins headers that come twice. */
@@ -125,7 +125,10 @@ const commitIn = (method: "end" | "json", succeeds: boolean) => (_: unknown, res
 const [SHOP, BLOG, EVIL] = ["https://shop.example", "https://blog.example", "https://evil.example"];
 const LONG_TEXT = "an order ".repeat(500);
 
-/** For a route that responds with `LONG_TEXT`, and allows `SHOP` and `BLOG`. */
+/**
+ * Checks CORS and compression on a route that responds with `LONG_TEXT`, and allows the origins
+ * `SHOP` and `BLOG`.
+ */
 async function checkCorsAndCompression(url: string): Promise<void> {
   const first = await post(url, "{}", { origin: SHOP, "accept-encoding": "gzip" });
   assert.equal(`${gunzipSync(first.bytes)}`, LONG_TEXT);
@@ -140,7 +143,10 @@ async function checkCorsAndCompression(url: string): Promise<void> {
   assert.deepEqual([other.text, encoding, origin], [LONG_TEXT, undefined, undefined]);
 }
 
-/** For the same route, if earlier middleware sets the CORS headers and `request-id`. */
+/**
+ * Checks the route of `checkCorsAndCompression` when earlier middleware sets the CORS headers and
+ * `request-id`.
+ */
 async function checkEarlierHeaders(url: string): Promise<void> {
   const tries = [
     ["201 replayed", "{}", {}],
@@ -260,8 +266,8 @@ for (const [name, express] of Object.entries(EXPRESS)) {
 
     test("a missing, empty or invalid key, and a missing caller", async () => {
       for (const key of [undefined, "", " ", "ü", "k".repeat(256)]) {
-        const answer = await send(`${shop}/pay`, { key: key === "ü" ? "\u00fc" : key, json: {} } as Given);
-        assert.equal(answer.status, 400, key);
+        const received = await send(`${shop}/pay`, { key: key === "ü" ? "\u00fc" : key, json: {} } as Given);
+        assert.equal(received.status, 400, key);
       }
       assert.equal((await send(`${shop}/pay`, { key: "k", user: "", json: {} })).status, 401);
       // PUT does not need a key.
@@ -286,7 +292,7 @@ for (const [name, express] of Object.entries(EXPRESS)) {
         const headers = { user: "ann", "idempotency-key": "uploaded" };
         return (await fetch(`${shop}/upload`, { method: "POST", headers, body })).status;
       };
-      // Each try has another boundary.
+      // Each upload has a different multipart boundary.
       assert.deepEqual([await upload("first"), await upload("first"), await upload("other")], [200, 200, 422]);
       assert.equal(ran["upload"], 1);
     });
@@ -346,19 +352,19 @@ for (const [name, express] of Object.entries(EXPRESS)) {
     });
 
     test("a retry can wait while the first request is running", async () => {
-      const way = await Way.to(address);
+      const proxy = await TestProxy.to(address);
       const patient = express().post(
         "/slow",
-        new Client({ endpoints: way.address }).idempotent({ service: name, caller: () => 7, wait: "1m" }),
+        new Client({ endpoints: proxy.address }).idempotent({ service: name, caller: () => 7, wait: "1m" }),
         async (_, response) => {
-          await until("a retry has waited, and asks again", () => way.count("idempotency:begin") > 3);
+          await until("a retry has waited, and asks again", () => proxy.count("idempotency:begin") > 3);
           response.send(`slow ${count("patient")}`);
         },
       );
       const url = `${await listen(patient)}/slow`;
-      const answers = await Promise.all([1, 2, 3].map(() => send(url, { key: "slow" })));
+      const results = await Promise.all([1, 2, 3].map(() => send(url, { key: "slow" })));
       assert.deepEqual(
-        answers.map(({ body }) => body),
+        results.map(({ body }) => body),
         ["slow 1", "slow 1", "slow 1"],
       );
     });
@@ -786,7 +792,7 @@ describe("node:http", { concurrency: true }, () => {
     const away = new Client({ endpoints: nowhere, timeout: "100ms" });
     const wrong: [number, Middleware][] = [
       [503, away.idempotent({ caller: () => "ann" })],
-      // The text of every object is the same, so all customers would share their keys.
+      // All objects convert to the same string, so all customers would share their keys.
       [500, client.idempotent({ caller: () => ({ id: 1 }) as any })],
       [500, client.idempotent({ caller: async () => "ann" } as any)],
       [500, client.idempotent({ caller: (request) => request.user.id })],
@@ -795,9 +801,9 @@ describe("node:http", { concurrency: true }, () => {
     for (const [status, middleware] of wrong) {
       const run = () => assert.fail("it ran");
       const url = await listen((request, response) => middleware(request, response, run));
-      const answer = await send(url, { key: "away" });
-      assert.equal(answer.status, status);
-      assert.doesNotMatch(answer.body, /127\.0\.0\.1|reading/, "callers must not see internal errors");
+      const received = await send(url, { key: "away" });
+      assert.equal(received.status, status);
+      assert.doesNotMatch(received.body, /127\.0\.0\.1|reading/, "callers must not see internal errors");
     }
     assert.throws(() => client.idempotent({} as any), InvalidError);
     assert.throws(() => idempotent({ maxBody: "1mb" as any }), InvalidError);

@@ -1,5 +1,5 @@
 // Command bench compares this client with the usual client of Redis: puts and gets of 256 bytes,
-// locks, and work that runs once. It is a module of its own, so that the client needs no other one.
+// locks, and work that runs once. It is a separate module, so that the client has no dependencies.
 //
 //	go run . --tenure 127.0.0.1:2379 --redis 127.0.0.1:6379 --clients 64 --seconds 5
 package main
@@ -54,7 +54,8 @@ func run(ours, theirs string, clients int, length time.Duration) error {
 		return err
 	}
 	defer client.Close()
-	// Its usual pool has ten connections for each processor, for which many goroutines would wait.
+	// The default pool of go-redis has ten connections per CPU, which would make many goroutines
+	// wait.
 	peer := redis.NewClient(&redis.Options{Addr: theirs, PoolSize: clients})
 	defer peer.Close()
 
@@ -118,7 +119,7 @@ func run(ours, theirs string, clients int, length time.Duration) error {
 	return nil
 }
 
-// measure returns how long each operation took, in order of length.
+// measure returns the duration of each operation, sorted in ascending order.
 func measure(clients int, length time.Duration, do func(key string) error) ([]time.Duration, error) {
 	var (
 		all    sync.WaitGroup

@@ -20,12 +20,13 @@ import (
 	"tenure"
 )
 
-// line is a call. One struct has the arguments of all calls, because equal names have equal types.
+// line is one input line, which describes a call. One struct holds the arguments of all calls,
+// because arguments with the same name have the same type.
 type line struct {
 	ID   int
 	Call string
-	As   string // the name for what the call creates
-	On   string // the name of what an earlier call has created
+	As   string // the name under which to store the object that the call creates
+	On   string // the name of an object that an earlier call created
 	Args struct {
 		Name, Key, Value, Queue, Pool, Session string
 		Caller, Default, File                  string
@@ -51,14 +52,14 @@ type ms int64
 
 func (m ms) duration() time.Duration { return time.Duration(m) * time.Millisecond }
 
-type answer map[string]any
+type response map[string]any
 
 var errUnsupported = errors.New("unsupported")
 
 type driver struct {
-	client *tenure.Client
-	mu     sync.Mutex
-	things map[string]any
+	client  *tenure.Client
+	mu      sync.Mutex
+	objects map[string]any
 }
 
 func main() {
@@ -67,7 +68,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
-	d := &driver{client: client, things: map[string]any{}}
+	d := &driver{client: client, objects: map[string]any{}}
 	lines := bufio.NewScanner(os.Stdin)
 	lines.Buffer(nil, 4<<20)
 	for lines.Scan() {
@@ -93,7 +94,7 @@ func (d *driver) run(l line) {
 	} else if ok != nil {
 		reply["ok"] = ok
 	} else {
-		reply["ok"] = answer{}
+		reply["ok"] = response{}
 	}
 	text, _ := json.Marshal(reply)
 	d.mu.Lock()
@@ -101,8 +102,8 @@ func (d *driver) run(l line) {
 	fmt.Printf("%s\n", text)
 }
 
-func errorOf(err error) answer {
-	var refused *tenure.Refused
+func errorOf(err error) response {
+	var refused *tenure.RefusedError
 	var failed *tenure.FailedError
 	kinds := []struct {
 		is   error
@@ -110,41 +111,41 @@ func errorOf(err error) answer {
 	}{{tenure.ErrLost, "lost"}, {tenure.ErrUnknown, "unknown"}, {tenure.ErrUnavailable, "unavailable"}}
 	for _, k := range kinds {
 		if errors.Is(err, k.is) {
-			return answer{"kind": k.kind, "detail": err.Error()}
+			return response{"kind": k.kind, "detail": err.Error()}
 		}
 	}
 	switch {
 	case errors.As(err, &refused):
-		return answer{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
+		return response{"kind": "refused", "code": refused.Code, "facts": refused.Facts, "detail": refused.Detail}
 	case errors.As(err, &failed):
-		return answer{"kind": "failed", "status": failed.Status, "output": failed.Output}
+		return response{"kind": "failed", "status": failed.Status, "output": failed.Output}
 	case errors.Is(err, errUnsupported):
-		return answer{"kind": "unsupported"}
+		return response{"kind": "unsupported"}
 	default:
-		return answer{"kind": "invalid", "detail": err.Error()}
+		return response{"kind": "invalid", "detail": err.Error()}
 	}
 }
 
-func (d *driver) keep(name string, thing any) {
+func (d *driver) keep(name string, object any) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.things[name] = thing
+	d.objects[name] = object
 }
 
-// on finds what an earlier call has created.
+// on returns the object that an earlier call stored under name.
 func on[T any](d *driver, name string) (T, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	thing, ok := d.things[name].(T)
+	object, ok := d.objects[name].(T)
 	if !ok {
-		return thing, fmt.Errorf("unknown %T %q", thing, name)
+		return object, fmt.Errorf("unknown %T %q", object, name)
 	}
-	return thing, nil
+	return object, nil
 }
 
 type checked interface{ Check() error }
 
-func (d *driver) call(ctx context.Context, l line) (answer, error) {
+func (d *driver) call(ctx context.Context, l line) (response, error) {
 	c, a := d.client, l.Args
 	switch l.Call {
 	case "session":
@@ -153,13 +154,13 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			return nil, err
 		}
 		d.keep(l.As, session)
-		return answer{"id": strconv.FormatUint(session.ID(), 10)}, nil
+		return response{"id": strconv.FormatUint(session.ID(), 10)}, nil
 	case "session.state", "lock.state", "leader.state":
-		thing, err := on[checked](d, l.On)
+		object, err := on[checked](d, l.On)
 		if err != nil {
 			return nil, err
 		}
-		return answer{"lost": thing.Check() != nil}, nil
+		return response{"lost": object.Check() != nil}, nil
 	case "session.end":
 		session, err := on[*tenure.Session](d, l.On)
 		if err != nil {
@@ -172,7 +173,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			return nil, err
 		}
 		d.keep(l.As, lock)
-		return answer{"token": lock.Token()}, nil
+		return response{"token": lock.Token()}, nil
 	case "lock.release", "leader.resign":
 		lock, err := on[*tenure.Lock](d, l.On)
 		if err != nil {
@@ -185,7 +186,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			return nil, err
 		}
 		revision, err := c.Put(ctx, a.Key, a.Value, tenure.RequireLock(lock))
-		return answer{"revision": revision}, err
+		return response{"revision": revision}, err
 	case "leader":
 		leader, err := c.Leader(ctx, a.Name, tenure.Value(a.Value),
 			tenure.TTL(a.TTL.duration()), tenure.Wait(a.Wait.duration()))
@@ -193,19 +194,19 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			return nil, err
 		}
 		d.keep(l.As, leader)
-		return answer{"token": leader.Token()}, nil
+		return response{"token": leader.Token()}, nil
 	case "put":
 		revision, err := c.Put(ctx, a.Key, a.Value)
-		return answer{"revision": revision}, err
+		return response{"revision": revision}, err
 	case "get":
 		record, err := c.Get(ctx, a.Key)
 		if errors.Is(err, tenure.ErrNotFound) {
-			return answer{"value": nil}, nil
+			return response{"value": nil}, nil
 		}
-		return answer{"value": record.Value}, err
+		return response{"value": record.Value}, err
 	case "counter.add":
 		value, err := c.Counter(a.Name).Add(ctx, a.By)
-		return answer{"value": value}, err
+		return response{"value": value}, err
 	case "txn":
 		txn := c.Txn()
 		for _, one := range a.If {
@@ -219,7 +220,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			txn.Then(tenure.OpPut(one.Key, *one.Value))
 		}
 		held, err := txn.Commit(ctx)
-		return answer{"succeeded": held}, err
+		return response{"succeeded": held}, err
 	case "once":
 		work := func(context.Context, tenure.Attempt) (string, error) {
 			time.Sleep(a.Work.duration())
@@ -236,16 +237,16 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			options = append(options, tenure.Retention(a.Retention.duration()))
 		}
 		done, err := c.Once(ctx, a.Key, work, options...)
-		return answer{"result": done.Result, "ran": done.Ran, "unconfirmed": done.Unconfirmed}, err
+		return response{"result": done.Result, "ran": done.Ran, "unconfirmed": done.Unconfirmed}, err
 	case "once.json":
 		work := func(context.Context, tenure.Attempt) (any, error) { return a.Result, nil }
 		done, err := tenure.OnceJSON(ctx, c, a.Key, work)
-		return answer{"result": done.Result, "ran": done.Ran}, err
+		return response{"result": done.Result, "ran": done.Ran}, err
 	case "idempotent":
 		return d.idempotent(l)
 	case "enqueue":
 		id, err := c.Enqueue(ctx, a.Queue, []byte(text(a.Body)))
-		return answer{"id": id}, err
+		return response{"id": id}, err
 	case "work":
 		if a.Timeout > 0 {
 			var err error
@@ -253,7 +254,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 				return nil, err
 			}
 		}
-		w := &working{stopped: make(chan error, 1)}
+		w := &runningWorker{stopped: make(chan error, 1)}
 		var running context.Context
 		running, w.stop = context.WithCancel(context.Background())
 		worker := c.Worker(a.Queue, func(_ context.Context, job *tenure.Job) error {
@@ -270,7 +271,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 		d.keep(l.As, w)
 		return nil, nil
 	case "work.done", "work.stop":
-		w, err := on[*working](d, l.On)
+		w, err := on[*runningWorker](d, l.On)
 		if err != nil {
 			return nil, err
 		}
@@ -280,7 +281,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 		}
 		w.mu.Lock()
 		defer w.mu.Unlock()
-		return answer{"bodies": append([]string{}, w.bodies...)}, err
+		return response{"bodies": append([]string{}, w.bodies...)}, err
 	case "settings":
 		var options []tenure.SettingsOption
 		if a.File != "" {
@@ -288,13 +289,13 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 		}
 		settings := tenure.Follow(context.Background(), c, a.Name, a.Default, options...)
 		d.keep(l.As, settings)
-		return answer{"value": settings.Get()}, nil
+		return response{"value": settings.Get()}, nil
 	case "settings.get":
 		settings, err := on[*tenure.Settings[string]](d, l.On)
 		if err != nil {
 			return nil, err
 		}
-		return answer{"value": settings.Get()}, nil
+		return response{"value": settings.Get()}, nil
 	case "pool":
 		return nil, c.CreatePool(ctx, a.Name, a.Size)
 	case "reserve":
@@ -303,7 +304,7 @@ func (d *driver) call(ctx context.Context, l line) (answer, error) {
 			return nil, err
 		}
 		d.keep(l.As, reservation)
-		return answer{"token": reservation.Token()}, nil
+		return response{"token": reservation.Token()}, nil
 	case "reserve.confirm", "reserve.release":
 		reservation, err := on[*tenure.Reservation](d, l.On)
 		if err != nil {
@@ -330,7 +331,7 @@ func (d *driver) lock(ctx context.Context, l line) (*tenure.Lock, error) {
 }
 
 // idempotent sends a request through the middleware, without a socket.
-func (d *driver) idempotent(l line) (answer, error) {
+func (d *driver) idempotent(l line) (response, error) {
 	a := l.Args
 	caller := func(r *http.Request) string { return r.Header.Get("X-Caller") }
 	handler := d.client.Idempotent(caller)(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
@@ -338,15 +339,15 @@ func (d *driver) idempotent(l line) (answer, error) {
 		w.WriteHeader(a.Status)
 		io.Copy(w, r.Body)
 	}))
-	ask := httptest.NewRequest("POST", "/work", strings.NewReader(text(a.Body)))
-	ask.Header.Set("X-Caller", a.Caller)
+	request := httptest.NewRequest("POST", "/work", strings.NewReader(text(a.Body)))
+	request.Header.Set("X-Caller", a.Caller)
 	if a.Key != "" {
-		ask.Header.Set("Idempotency-Key", a.Key)
+		request.Header.Set("Idempotency-Key", a.Key)
 	}
 	got := httptest.NewRecorder()
-	handler.ServeHTTP(got, ask)
+	handler.ServeHTTP(got, request)
 	isReplay := got.Header().Get("Idempotent-Replayed") == "true"
-	return answer{"status": got.Code, "body": got.Body.String(), "replayed": isReplay}, nil
+	return response{"status": got.Code, "body": got.Body.String(), "replayed": isReplay}, nil
 }
 
 // text returns a string unchanged, and everything else as JSON.
@@ -358,8 +359,8 @@ func text(body any) string {
 	return string(content)
 }
 
-// working is a running worker.
-type working struct {
+// runningWorker is a worker that a scenario has started.
+type runningWorker struct {
 	stop    context.CancelFunc
 	stopped chan error
 	mu      sync.Mutex

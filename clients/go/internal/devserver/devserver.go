@@ -13,16 +13,16 @@ import (
 	"time"
 )
 
-// timeout only ends a server that hangs.
+// timeout is generous: its only purpose is to kill a server that hangs.
 const timeout = time.Minute
 
-// Default is set while a test has a server. It receives the calls of all clients that have their
-// endpoints from the environment, even if they were created before the test.
+// Default is set while a test server runs. All clients that take their endpoints from the
+// environment send their calls to that server, even if they were created before the test.
 var Default atomic.Pointer[Target]
 
 // Target is where default clients send their calls.
 type Target struct {
-	Client any // a *tenure.Client; nil: tests run in parallel, so they have no default
+	Client any // a *tenure.Client, or nil while tests run in parallel and have no default
 }
 
 // IsSetting reports whether an entry of the environment configures a server or a client.
@@ -30,8 +30,8 @@ func IsSetting(entry string) bool {
 	return strings.HasPrefix(entry, "TENURE_") && !strings.HasPrefix(entry, "TENURE_BINARY=")
 }
 
-// Start starts an empty server, and returns when it is ready. It ends with this process at the
-// latest, because its input is closed then.
+// Start starts an empty server, and returns when it is ready. The server exits with this process at
+// the latest, because its stdin is closed then.
 func Start(binary string, flags ...string) (address string, stop func(), err error) {
 	server := exec.Command(binary, append([]string{"serve", "--dev", "--listen", "127.0.0.1:0", "--stop-on-eof"}, flags...)...)
 	server.Env = slices.DeleteFunc(os.Environ(), IsSetting)

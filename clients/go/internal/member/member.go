@@ -38,7 +38,7 @@ func Reserve() string {
 		panic(err)
 	}
 	if runtime.GOOS != "linux" {
-		syscall.Close(socket) // no server could bind the port otherwise
+		syscall.Close(socket) // on other systems, a server could not bind the port while it is reserved
 	}
 	return fmt.Sprint("127.0.0.1:", address.(*syscall.SockaddrInet4).Port)
 }

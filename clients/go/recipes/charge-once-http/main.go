@@ -16,7 +16,7 @@ func main() {
 	if err != nil {
 		log.Fatal(err)
 	}
-	user := func(r *http.Request) string { return r.Header.Get("X-User") } // as your login knows it
+	user := func(r *http.Request) string { return r.Header.Get("X-User") } // use your authenticated user here
 	once := client.Idempotent(user, tenure.Service("shop"), tenure.Retry, tenure.TTL(3*time.Second))
 	pay := func(w http.ResponseWriter, r *http.Request) {
 		io.WriteString(w, world.Charge(tenure.EffectKey(r.Context()), r.PathValue("order")))

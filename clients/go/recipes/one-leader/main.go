@@ -25,5 +25,5 @@ func main() {
 	}
 	defer leader.Release(ctx)
 	fmt.Println(os.Args[1], "leads")
-	<-leader.Context().Done() // here it works, with this context
+	<-leader.Context().Done() // do the leader's work here, with this context
 }

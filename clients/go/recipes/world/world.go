@@ -25,7 +25,7 @@ func Mail(to string) error { return write("mails.log", to) }
 // Report makes the report of a day.
 func Report(day string) error { return write("reports.log", day) }
 
-// Sales returns how many things were sold, after some time.
+// Sales returns the number of sales, after a delay.
 func Sales() int {
 	sold, _ := os.ReadFile("sales.log")
 	write("counts.log", "counting")
@@ -46,7 +46,7 @@ func write(file, line string) error {
 	defer log.Close()
 	_, err = fmt.Fprintln(log, line)
 	if os.Getenv("WORLD_AWAITS_INPUT") != "" {
-		// A test decides how long this takes, by closing the input.
+		// In a test, block until the test closes stdin.
 		io.Copy(io.Discard, os.Stdin)
 	} else {
 		time.Sleep(time.Second)

@@ -34,7 +34,7 @@ from ._errors import (
     Error,
     Failed,
     Fenced,
-    Held,
+    HeldError,
     InFlight,
     Invalid,
     Lost,
@@ -42,7 +42,7 @@ from ._errors import (
     NeedsReconcile,
     NotFound,
     NotRetained,
-    Refused,
+    RefusedError,
     SessionExpired,
     TooMuch,
     Unavailable,
@@ -75,7 +75,7 @@ __all__ = [
     "Failed",
     "Fenced",
     "Grant",
-    "Held",
+    "HeldError",
     "Hold",
     "InFlight",
     "Invalid",
@@ -88,7 +88,7 @@ __all__ = [
     "NotRetained",
     "Once",
     "Record",
-    "Refused",
+    "RefusedError",
     "Reject",
     "Retry",
     "Session",
@@ -121,6 +121,6 @@ __all__ = [
 ]
 
 for _name in __all__:
-    # So that errors and help texts show the name that users write, such as `tenure.Held`.
+    # Make errors and help texts show the name that users write, such as `tenure.HeldError`.
     if isinstance(globals()[_name], type):
         globals()[_name].__module__ = __name__

@@ -1,8 +1,9 @@
 """Batches: calls that are made at the same time travel in one request.
 
-The service answers each call of `POST /v1/batch` as if it had come alone, but it sends all answers
-together. So only calls that are answered at once may join: no waits, and no renewals, which must
-never depend on another call. Retries go alone too, so that what spoiled a batch cannot repeat.
+The server handles each call of `POST /v1/batch` as if it had been sent alone, but returns all
+responses together. So only calls that complete at once may be batched: no waits, and no renewals,
+which must never depend on another call. Retries are also sent alone, in case the batch caused the
+failure.
 
 The calls of a batch have the same member and the same timeout. Each batch has its own connection,
 so later calls do not wait for a slow one.
@@ -15,17 +16,18 @@ import threading
 from typing import Any, Dict, List, Mapping, Optional, Sequence, Set, Tuple, Union
 
 from ._http import CONNECT_TIMEOUT, AsyncHttp, Http, Origin, locate
-from ._steps import Answer, Ask, NoAnswer, Reply
+from ._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 CALLS_MAX = 128
-# The service accepts 1 MiB. Larger calls than `CALL_BYTES_MAX` go alone, so a batch always fits.
+# The server accepts 1 MiB. Calls above `CALL_BYTES_MAX` are sent alone, so a batch always fits.
 CALL_BYTES_MAX = 8000
-# Threads gather only while this many requests are in flight. With fewer, batches are slower.
-FLYING_MAX = 4
-# How long they wait for one of those requests to end.
+# Threads batch their calls only while this many requests are in flight. With fewer, batching is
+# slower.
+IN_FLIGHT_MAX = 4
+# How long a batch collects calls while it waits for a request in flight to finish.
 GATHER_SECONDS = 0.005
 
-_INTERRUPTED = NoAnswer("the request was interrupted", sent=True)
+_INTERRUPTED = NoResponse("the request was interrupted", sent=True)
 _QUICK = {
     f"/v1/{call}"
     for call in (
@@ -48,7 +50,8 @@ class ThreadFuture:
     def __init__(self) -> None:
         self.reply: Optional[Reply] = _INTERRUPTED
         self.is_done = False
-        # The thread waits for this: the first of a batch for its turn, the others for their reply.
+        # The calling thread blocks on this lock: the batch's first caller until it may send, the
+        # others until their reply is set.
         self.wake = threading.Lock()
         self.wake.acquire()
 
@@ -61,28 +64,30 @@ class ThreadFuture:
             self.wake.release()
 
 
-# A call and its reply. `None` means that it has not run, and that the caller must send it alone.
-Call = Tuple[Ask, Union[ThreadFuture, "asyncio.Future[Optional[Reply]]"]]
-Key = Tuple[Origin, float]
+# A call and the future for its reply. A reply of `None` means that the call has not run, and that
+# the caller must send it alone.
+BatchedCall = Tuple[ApiRequest, Union[ThreadFuture, "asyncio.Future[Optional[Reply]]"]]
+BatchKey = Tuple[Origin, float]
 
 
 class BatcherBase:
-    """What batches of threads and of tasks have in common."""
+    """The code that the thread batcher and the asyncio batcher share."""
 
     def __init__(self) -> None:
-        self._gathering: Dict[Key, List[Call]] = {}
+        self._gathering: Dict[BatchKey, List[BatchedCall]] = {}
         self._unsupported: Set[Origin] = set()
-        """Older members, and proxies that do not allow batches."""
+        """Endpoints that reject batches: older members, and proxies that do not allow the path."""
 
-    def _key(self, ask: Ask) -> Optional[Key]:
+    def _key(self, request: ApiRequest) -> Optional[BatchKey]:
         """Calls with the same key can share a batch."""
-        if not ask.may_join or len(ask.body) > CALL_BYTES_MAX:
+        if not request.may_join or len(request.body) > CALL_BYTES_MAX:
             return None
-        origin = locate(ask.url)[0]
-        return None if origin in self._unsupported else (origin, ask.timeout)
+        origin = locate(request.url)[0]
+        return None if origin in self._unsupported else (origin, request.timeout)
 
-    def _join(self, key: Key, alone: List[Call]) -> List[Call]:
-        """Adds a call to a batch, and returns that. If none has room, `alone` becomes a batch."""
+    def _join(self, key: BatchKey, alone: List[BatchedCall]) -> List[BatchedCall]:
+        """Adds a call to the open batch and returns that batch. If the batch is full or missing,
+        `alone` becomes the new one."""
         calls = self._gathering.get(key)
         if calls is None or len(calls) == CALLS_MAX:
             self._gathering[key] = alone
@@ -90,12 +95,12 @@ class BatcherBase:
         calls += alone
         return calls
 
-    def _stop_gathering(self, key: Key, calls: List[Call]) -> None:
+    def _stop_gathering(self, key: BatchKey, calls: List[BatchedCall]) -> None:
         if self._gathering.get(key) is calls:
             del self._gathering[key]
 
-    def _answer(self, origin: Origin, calls: List[Call], reply: Reply) -> None:
-        if isinstance(reply, Answer) and reply.status in (403, 404, 405):
+    def _resolve(self, origin: Origin, calls: List[BatchedCall], reply: Reply) -> None:
+        if isinstance(reply, ApiResponse) and reply.status in (403, 404, 405):
             self._unsupported.add(origin)
         for (_, future), one in zip(calls, _split(reply, len(calls))):
             if not future.done():
@@ -103,67 +108,68 @@ class BatcherBase:
 
 
 class Batcher(BatcherBase):
-    """Sends the calls of threads. While several requests are in flight, further calls gather, and
-    the first of their threads sends them. If that thread is interrupted, the others retry."""
+    """Sends the calls of threads. While several requests are in flight, further calls are collected
+    in a batch, which its first caller sends. If that thread is interrupted, the other callers
+    retry."""
 
     def __init__(self, http: Http) -> None:
         super().__init__()
         self._http = http
         self._mutex = threading.Lock()
-        self._flying: Set[ThreadFuture] = set()
+        self._in_flight: Set[ThreadFuture] = set()
         self._queued: Dict[ThreadFuture, None] = {}
-        """The first callers of the batches that wait for their turn, in order."""
+        """The first caller of each batch that is waiting to be sent, in order."""
 
-    def send(self, ask: Ask) -> Reply:
-        key = self._key(ask)
+    def send(self, request: ApiRequest) -> Reply:
+        key = self._key(request)
         if key is None:
-            return self._http.send(ask)
+            return self._http.send(request)
         future = ThreadFuture()
-        calls: List[Call] = [(ask, future)]
+        calls: List[BatchedCall] = [(request, future)]
         try:
             with self._mutex:
-                waits = len(self._flying) >= FLYING_MAX or key in self._gathering
+                waits = len(self._in_flight) >= IN_FLIGHT_MAX or key in self._gathering
                 if waits:
                     calls = self._join(key, calls)
                     if len(calls) == 1:
                         self._queued[future] = None
                 else:
-                    self._flying.add(future)
+                    self._in_flight.add(future)
             if calls[0][1] is not future:
-                future.wake.acquire(timeout=ask.timeout + GATHER_SECONDS + CONNECT_TIMEOUT)
+                future.wake.acquire(timeout=request.timeout + GATHER_SECONDS + CONNECT_TIMEOUT)
             else:
                 if waits:
                     future.wake.acquire(timeout=GATHER_SECONDS)
                     with self._mutex:
                         self._stop_gathering(key, calls)
                         self._queued.pop(future, None)
-                        self._flying.add(future)
+                        self._in_flight.add(future)
                 if len(calls) == 1:
-                    return self._http.send(ask)
+                    return self._http.send(request)
                 self._send_all(key, calls)
         finally:
             future.is_done = True
             if calls[0][1] is future:
                 self._ended(key, calls, future)
-        return future.reply or self._http.send(ask)
+        return future.reply or self._http.send(request)
 
-    def _send_all(self, key: Key, calls: List[Call]) -> None:
+    def _send_all(self, key: BatchKey, calls: List[BatchedCall]) -> None:
         connection = self._http.connect(*key)
         calls = _wanted(calls)
-        if isinstance(connection, NoAnswer):
-            self._answer(key[0], calls, connection)
+        if isinstance(connection, NoResponse):
+            self._resolve(key[0], calls, connection)
         else:
-            self._answer(key[0], calls, self._http.send_on(connection, _pack(calls)))
+            self._resolve(key[0], calls, self._http.send_on(connection, _pack(calls)))
 
-    def _ended(self, key: Key, calls: List[Call], first: ThreadFuture) -> None:
+    def _ended(self, key: BatchKey, calls: List[BatchedCall], first: ThreadFuture) -> None:
         with self._mutex:
             self._stop_gathering(key, calls)
             self._queued.pop(first, None)
-            self._flying.discard(first)
-            if self._queued and len(self._flying) < FLYING_MAX:
+            self._in_flight.discard(first)
+            if self._queued and len(self._in_flight) < IN_FLIGHT_MAX:
                 following = next(iter(self._queued))
                 del self._queued[following]
-                self._flying.add(following)
+                self._in_flight.add(following)
                 following.wake.release()
         _interrupt(calls)
 
@@ -172,22 +178,23 @@ class Batcher(BatcherBase):
 
 
 class AsyncBatcher(BatcherBase):
-    """Sends the calls of an event loop. Those of one turn form a batch, which has its own task."""
+    """Sends the calls of an event loop. Calls made in one loop iteration form a batch, which is
+    sent by its own task."""
 
     def __init__(self, http: AsyncHttp) -> None:
         super().__init__()
         self._http = http
         self._tasks: Set[asyncio.Task[None]] = set()
 
-    async def send(self, ask: Ask) -> Reply:
-        key = self._key(ask)
+    async def send(self, request: ApiRequest) -> Reply:
+        key = self._key(request)
         if key is None:
-            return await self._http.send(ask)
+            return await self._http.send(request)
         future: asyncio.Future[Optional[Reply]] = asyncio.get_running_loop().create_future()
-        calls = self._join(key, [(ask, future)])
+        calls = self._join(key, [(request, future)])
         if len(calls) == 1:
             try:
-                await asyncio.sleep(0)  # The other tasks of this turn run, and may join.
+                await asyncio.sleep(0)  # Let the other ready tasks run and join the batch.
             except BaseException:
                 future.cancel()
                 raise
@@ -199,16 +206,16 @@ class AsyncBatcher(BatcherBase):
                     task.add_done_callback(self._tasks.discard)
                     task.add_done_callback(lambda _: _interrupt(calls))
             if len(calls) == 1:
-                return await self._http.send(ask)
-        return await future or await self._http.send(ask)
+                return await self._http.send(request)
+        return await future or await self._http.send(request)
 
-    async def _send_all(self, key: Key, calls: List[Call]) -> None:
+    async def _send_all(self, key: BatchKey, calls: List[BatchedCall]) -> None:
         connection = await self._http.connect(*key)
         calls = _wanted(calls)
-        if isinstance(connection, NoAnswer):
-            self._answer(key[0], calls, connection)
+        if isinstance(connection, NoResponse):
+            self._resolve(key[0], calls, connection)
         elif calls:
-            self._answer(key[0], calls, await self._http.send_on(connection, _pack(calls)))
+            self._resolve(key[0], calls, await self._http.send_on(connection, _pack(calls)))
         else:
             self._http.put_back(key[0], connection)
 
@@ -217,40 +224,43 @@ class AsyncBatcher(BatcherBase):
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
-        await asyncio.sleep(0)  # The loop closes the sockets in its next turn.
+        await asyncio.sleep(0)  # The loop closes the sockets in its next iteration.
 
 
-def _wanted(calls: List[Call]) -> List[Call]:
+def _wanted(calls: List[BatchedCall]) -> List[BatchedCall]:
     """A cancelled call is not sent, because its caller may already be undoing it."""
     return [call for call in calls if not call[1].done()]
 
 
-def _interrupt(calls: List[Call]) -> None:
+def _interrupt(calls: List[BatchedCall]) -> None:
     for _, future in _wanted(calls):
         future.set_result(_INTERRUPTED)
 
 
-def _pack(calls: List[Call]) -> Ask:
-    each = (b'{"path":"%b","body":%b}' % (locate(ask.url)[2], ask.body) for ask, _ in calls)
+def _pack(calls: List[BatchedCall]) -> ApiRequest:
+    each = (
+        b'{"path":"%b","body":%b}' % (locate(request.url)[2], request.body) for request, _ in calls
+    )
     first = calls[0][0]
     url = first.url.rpartition("/v1/")[0] + "/v1/batch"
-    return Ask(url, b'{"calls":[%b]}' % b",".join(each), first.timeout)
+    return ApiRequest(url, b'{"calls":[%b]}' % b",".join(each), first.timeout)
 
 
 def _split(reply: Reply, count: int) -> Sequence[Optional[Reply]]:
     """Returns the reply to each call of a batch."""
-    if isinstance(reply, NoAnswer):
+    if isinstance(reply, NoResponse):
         return [reply] * count
     whole = reply.json() or {}
     if reply.status != 200 and isinstance(whole.get("code"), str):
-        # The refusal is about the batch. For a `get`, its NOT_FOUND would mean a missing key.
+        # The refusal applies to the whole batch. Do not pass it to the calls: a `get` would take
+        # NOT_FOUND for a missing key.
         may_have_run = whole.get("outcome") == "unknown"
         return [reply if may_have_run else None] * count
     try:
-        answers = [Answer(int(one["status"]), one["body"]) for one in whole["answers"]]
+        responses = [ApiResponse(int(one["status"]), one["body"]) for one in whole["answers"]]
     except (KeyError, TypeError, ValueError):
-        answers = []
-    if reply.status == 200 and len(answers) == count:
-        return answers
-    # This is the response of a proxy. The member may have received the calls.
-    return [Answer(reply.status, None)] * count
+        responses = []
+    if reply.status == 200 and len(responses) == count:
+        return responses
+    # A proxy sent this response. The member may still have received the calls.
+    return [ApiResponse(reply.status, None)] * count

@@ -36,7 +36,7 @@ from ._reserve import HOLD, AsyncHold, Hold
 from ._session import TTL, AsyncSession, Session, SessionBase
 from ._steps import Redirectable, awaiting, blocking
 
-# Half of the time for which the service remembers its responses.
+# Half of the time for which the server remembers the response to a request id.
 TIMEOUT_MAX = 300.0
 
 L = TypeVar("L", bound=LockBase)
@@ -44,7 +44,7 @@ W = TypeVar("W", bound=WorkerBase)
 
 
 class ClientBase(Redirectable, Generic[L, W]):
-    """The methods that make no call themselves."""
+    """The methods that both clients share, because they do no I/O themselves."""
 
     _lock: Type[L]
     _worker: Type[W]
@@ -109,15 +109,15 @@ class ClientBase(Redirectable, Generic[L, W]):
         priority: int = 0,
         session: Optional[SessionBase] = None,
     ) -> L:
-        """Returns a lock, which a block holds:
+        """Returns a lock to use in a `with` block:
 
             with client.lock("jobs/nightly", ttl=15) as held:
                 client.put("report", text, lock=held)
 
-        ttl: how long others must wait if this process dies. The default is 15 s. The background
-        renews the lock.
-        wait: how many seconds to wait for the lock, or `math.inf`. By default, `Held` is raised at
-        once if another client holds it.
+        ttl: how long others must wait if this process dies. The default is 15 s. The lock is
+            renewed in the background.
+        wait: how many seconds to wait for the lock, or `math.inf`. By default, `HeldError` is
+            raised at once if another client holds it.
         shared: other readers may hold the lock at the same time.
         permits, of: takes some of the permits of the lock, for example 1 of 4.
         priority: waiters with a higher priority are served first.
@@ -135,13 +135,13 @@ class ClientBase(Redirectable, Generic[L, W]):
         wait: float = math.inf,
         priority: int = 0,
     ) -> L:
-        """Returns a lock whose holder leads. The others wait to take over:
+        """Returns a lock whose holder is the leader. Other candidates wait to take over:
 
             with client.leader("scheduler", "10.0.0.3:80") as lead:
                 client.put("plan", text, lock=lead)
 
         value: what `get_leader` returns to others, such as an address.
-        ttl: how soon another one takes over if this process dies. The default is 15 s.
+        ttl: how soon another candidate takes over if this process dies. The default is 15 s.
         """
         body = {**payload("value", value), "priority": priority}
         return self._lock(self._core, name, body, ttl=ttl, wait=wait, call="leader")
@@ -235,17 +235,17 @@ class Client(ClientBase[Lock, Worker]):
     read = blocking(_kv.read)
 
     def session(self, ttl: float = TTL, name: str = "") -> Session:
-        """Creates a session. The background renews it until it is ended or lost."""
+        """Creates a session, which is renewed in the background until it is ended or lost."""
         return self._core.run(_session.start(self._core, Session, ttl, name), "session")
 
     def reserve(self, pool: str, quantity: int = 1, *, ttl: float = HOLD, wait: float = 0) -> Hold:
-        """Reserves units of a pool for `ttl` seconds. Raises `Held` if there are not enough within
-        `wait` seconds."""
+        """Reserves units of a pool for `ttl` seconds. Raises `HeldError` if there are not enough
+        within `wait` seconds."""
         steps = _reserve.reserve(self._core, Hold, pool, quantity, ttl, wait)
         return self._core.run(steps, "reserve")
 
     def close(self) -> None:
-        """Closes the connections and ends the background."""
+        """Closes the connections and stops the background thread."""
         self._core.close()
 
     def __enter__(self) -> Client:
@@ -281,20 +281,20 @@ class AsyncClient(ClientBase[AsyncLock, AsyncWorker]):
     read = awaiting(_kv.read)
 
     async def session(self, ttl: float = TTL, name: str = "") -> AsyncSession:
-        """Creates a session. The background renews it until it is ended or lost."""
+        """Creates a session, which is renewed in the background until it is ended or lost."""
         steps = _session.start(self._core, AsyncSession, ttl, name)
         return await self._core.run_async(steps, "session")
 
     async def reserve(
         self, pool: str, quantity: int = 1, *, ttl: float = HOLD, wait: float = 0
     ) -> AsyncHold:
-        """Reserves units of a pool for `ttl` seconds. Raises `Held` if there are not enough within
-        `wait` seconds."""
+        """Reserves units of a pool for `ttl` seconds. Raises `HeldError` if there are not enough
+        within `wait` seconds."""
         steps = _reserve.reserve(self._core, AsyncHold, pool, quantity, ttl, wait)
         return await self._core.run_async(steps, "reserve")
 
     async def close(self) -> None:
-        """Closes the connections and ends the background."""
+        """Closes the connections and stops the background thread."""
         await self._core.close_async()
 
     async def __aenter__(self) -> AsyncClient:
@@ -311,7 +311,7 @@ def _names(endpoints: Union[str, Sequence[str]]) -> Iterator[str]:
 
 def _url(endpoint: str, scheme: str) -> str:
     url = endpoint if "://" in endpoint else f"{scheme}://{endpoint}"
-    # Without a port this would be port 80, where another server may answer.
+    # Require a port: the default would be port 80, where another server may be listening.
     if not re.fullmatch(r"https?://[^/?#@\x00-\x20]+:\d{1,5}/?", url):
         raise Invalid(f"the endpoint `{endpoint}` is not host:port, such as 127.0.0.1:2379")
     try:

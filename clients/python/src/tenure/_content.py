@@ -15,19 +15,19 @@ from urllib.parse import unquote_to_bytes
 
 # Fingerprints of different rules cannot be compared, so a change of the rules needs a new name.
 ALGORITHM = "sha256-http-1"
-# Fields that protect forms against forgery. They change each time that the page is loaded.
+# Form fields with CSRF tokens. Their values change each time that the page is loaded.
 FORGERY_TOKENS = {
     *(b"csrfmiddlewaretoken", b"authenticity_token", b"_token", b"__RequestVerificationToken"),
     *(b"_csrf", b"csrf_token"),
 }
-# From here on, floats cannot represent all integers.
+# From 2^53 on, floats cannot represent all integers.
 EXACT_MAX = 2.0**53
 DEPTH_MAX = 100
 SCOPE_MAX = 1024
 GUEST_KEY_MIN = 16
 GUESTS = {"guest", "anonymous", "anonymoususer", "nobody", "visitor"}
 
-# What faulty programs send if a value is missing.
+# Strings that buggy programs send when a value is missing.
 MISSING_VALUES = {"undefined", "null", "nan"}
 EMPTY_WORDS = {"none", "nil", "true", "false", "string", "object", "promise", "uuid", "guid"}
 PLACEHOLDER = re.compile(
@@ -39,7 +39,7 @@ Field = Tuple[bytes, bytes, bytes]
 
 
 def is_placeholder(text: str) -> bool:
-    """Whether a key or a caller is the trace of a missing value, such as `undefined` or `$KEY`."""
+    """Whether a key or a caller stands for a missing value, such as `undefined` or `$KEY`."""
     words = [word for word in re.split(r"[^a-z0-9\x80-\U0010ffff]+", text.lower()) if word]
     letters = "".join(words)
     return (
@@ -75,8 +75,8 @@ def check_guest_key(key: str) -> None:
 
 
 def service_of_host(host: str) -> Optional[str]:
-    """The service that a `Host` header names. `localhost` and addresses do not count, because they
-    can differ between the processes of a service."""
+    """Returns the service that a `Host` header names, or `None` for `localhost` and IP addresses,
+    which can differ between the processes of a service."""
     name = re.sub(r":\d*$", "", host.strip()).rstrip(".").lower()
     try:
         ipaddress.ip_address(name.strip("[]"))
@@ -86,7 +86,7 @@ def service_of_host(host: str) -> Optional[str]:
 
 
 def scope(service: str, caller: str, method: str, path: bytes) -> str:
-    """The owner of a key, as the scope of its record. `path` is decoded."""
+    """Returns the scope of a key's record: its service, caller, method and decoded path."""
     words = (service.encode(), caller.encode(), method.encode(), path)
     text = " ".join(map(_word, words))
     if len(text) <= SCOPE_MAX:
@@ -136,7 +136,7 @@ def has_forgery_token(
 
 
 def _joined(parts: Iterable[Any]) -> bytes:
-    """Joins the parts, each after its length."""
+    """Concatenates the parts, each prefixed with its length."""
     all = [part.encode() if isinstance(part, str) else part for part in parts]
     return b"".join(len(part).to_bytes(8, "big") + part for part in all)
 
@@ -222,7 +222,7 @@ def _written(value: Any, depth: int) -> str:
 
 
 def _number(text: str) -> str:
-    """A number as JavaScript writes it."""
+    """Formats a number as JavaScript does."""
     value = float(text)
     if value - value != 0:
         raise ValueError("no such number")
@@ -234,7 +234,7 @@ def _number(text: str) -> str:
     digits = significant.rstrip("0")
     if not digits:
         return "0"
-    # Where the point is, counted from the first digit.
+    # The position of the decimal point, counted from the first digit.
     point = int(exponent or 0) + len(significant) - len(fraction)
     if 0 < point <= 21:
         end = digits[point:]

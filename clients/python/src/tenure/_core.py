@@ -1,11 +1,11 @@
-"""The core of a client: it chooses a member for each call, retries, and interprets missing answers.
+"""The core of a client: it chooses a member for each call, retries, and handles missing responses.
 
 All tries of a change have the same request id, so it happens at most once. A call ends within its
-timeout. If a change was sent but never answered, the call raises `Unknown`, and never another
+timeout. If a change was sent but got no response, the call raises `Unknown`, and never another
 error.
 
-The service remembers its responses for ten minutes. So no call lasts longer than half of that, except
-waits, which the service keeps open.
+The service remembers its responses for ten minutes. So no call lasts longer than half of that,
+except waits, which the service keeps open.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ from ._errors import (
     Fenced,
     Invalid,
     NotFound,
-    Refused,
+    RefusedError,
     SessionExpired,
     Unavailable,
     Unknown,
@@ -58,8 +58,8 @@ from ._errors import (
 )
 from ._http import AsyncHttp, Http
 from ._lease import Lease, now
-from ._requests import CHANGES_SPAN, WAITS_SPAN, Numbers, Request
-from ._steps import Answer, Ask, Do, NoAnswer, Pause, Step, Steps
+from ._requests import CHANGES_SPAN, WAITS_SPAN, IdAllocator, Request
+from ._steps import ApiRequest, ApiResponse, Do, NoResponse, Pause, Step, Steps
 
 T = TypeVar("T")
 Json = Dict[str, Any]
@@ -68,21 +68,22 @@ Json = Dict[str, Any]
 # import, the child inherits half a module, and waits forever for the rest.
 codecs.lookup("idna")
 
-# A long wait is sent again and again with the same request id, and keeps its place in the queue. So
-# a dead connection delays it by no more than this.
+# A long wait is resent with the same request id after this many seconds, and keeps its position in
+# the queue. This bounds the delay that a dead connection can cause.
 WAIT_TRY = 30.0
 PAUSE_MIN, PAUSE_MAX = 0.02, 0.5
 # How long to wait for a member's cluster id, in the first and in the second round.
 CHOOSE_TRIES = (0.2, 1.0)
 CHECK_EVERY = 5.0
-# Renewals start this much later, so that most short leases never wake the background.
+# Renewal tasks start after this delay, so that most short leases never wake the background thread.
 RENEW_AFTER = 0.05
-# How long the end of a program waits for calls that release something, from their first try.
-EXIT_PATIENCE = 0.8
-# How long such a call may delay a program or a task that is being stopped.
-STOP_PATIENCE = 0.25
-# How long a fork waits for the background to pause.
-FORK_PATIENCE = 2.0
+# How long an exiting program waits for calls that release a resource, measured from their first
+# try.
+EXIT_TIMEOUT = 0.8
+# How long a call that releases a resource may delay a program or task that is being stopped.
+STOP_TIMEOUT = 0.25
+# How long a fork waits for the background thread to pause.
+FORK_TIMEOUT = 2.0
 
 _SPLIT = (
     "Two clusters have two owners of one lock. Stop that member and add it with `tenure member "
@@ -90,7 +91,7 @@ _SPLIT = (
 )
 
 # Calls about the whole cluster. They have no namespace, and some of their responses have no header.
-_OF_CLUSTER = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
+_CLUSTER_WIDE = re.compile(r"/v1/(access|members|namespaces|roles|status|users)\b")
 # A placeholder in errors: `run` replaces it by the name of the call.
 _CALL = "this call"
 
@@ -98,10 +99,10 @@ _CALL = "this call"
 _INCONCLUSIVE = ("SESSION_EXPIRED", "RATE_LIMITED", "QUOTA")
 
 
-def milliseconds(seconds: float, what: str) -> int:
-    """Converts a duration for the API."""
+def milliseconds(seconds: float, label: str) -> int:
+    """Converts seconds to milliseconds for the API. `label` names the argument in errors."""
     if not 0 <= seconds < 4e9:
-        raise Invalid(f"{what} is {seconds} s: it must be 0 or more, and less than 4e9")
+        raise Invalid(f"{label} is {seconds} s: it must be 0 or more, and less than 4e9")
     return round(seconds * 1000)
 
 
@@ -115,11 +116,11 @@ def payload(name: str, value: Union[str, bytes]) -> Json:
     raise Invalid(f"the {name} is a {kind}: use str or bytes, for example json.dumps(it)")
 
 
-def read_payload(answer: Mapping[str, Any], name: str) -> bytes:
+def read_payload(response: Mapping[str, Any], name: str) -> bytes:
     """The bytes of a field that is either text or bytes."""
-    if f"{name}_bytes" in answer:
-        return base64.b64decode(answer[f"{name}_bytes"])
-    return str(answer.get(name, "")).encode()
+    if f"{name}_bytes" in response:
+        return base64.b64decode(response[f"{name}_bytes"])
+    return str(response.get(name, "")).encode()
 
 
 class Core:
@@ -136,18 +137,20 @@ class Core:
         self.members, self.timeout, self.namespace = members, timeout, namespace
         self._headers, self._tls = headers, tls
         self.cluster = ""
-        """The id of the cluster that this client uses. Answers of other clusters are ignored."""
+        """The id of the cluster that this client uses. Responses from other clusters are
+        ignored."""
         self.is_replaced = False
-        """The only member now serves another cluster. Nothing is left there to release."""
-        # They start again in a forked child, such as settings that follow their changes.
+        """The only endpoint now serves another cluster, so this client has nothing to release
+        there."""
+        # Objects whose background work restarts in a forked child, such as `Settings`.
         self.followers: weakref.WeakSet[Any] = weakref.WeakSet()
         self.begin()
         _cores.add(self)
 
     def begin(self) -> None:
-        """Creates everything that processes cannot share: connections, request ids, the
-        background."""
-        self.numbers, self.waits = Numbers(CHANGES_SPAN), Numbers(WAITS_SPAN)
+        """Creates the state that processes cannot share: connections, request ids and the
+        background thread."""
+        self.change_ids, self.wait_ids = IdAllocator(CHANGES_SPAN), IdAllocator(WAITS_SPAN)
         self.background = Background(self)
         self.member = random.randrange(len(self.members))
         self._http = Batcher(Http(self._headers, self._tls))
@@ -169,7 +172,7 @@ class Core:
                 try:
                     result = self._perform(step)
                 except BaseException as error:
-                    # Even Ctrl-C: the steps can then release what they have acquired.
+                    # Pass on even Ctrl-C, so that the steps can release what they have acquired.
                     step = steps.throw(error)
                 else:
                     step = steps.send(result)
@@ -220,8 +223,8 @@ class Core:
         loop = asyncio.get_running_loop()
         http = self._loops.get(loop)
         if http is None:
-            # Connections refer to their loop, so without this each `asyncio.run` would leave one
-            # behind forever. Other threads may add and remove loops at the same time.
+            # Drop the connections of closed loops. They refer to their loop, so each `asyncio.run`
+            # would otherwise leak it. Other threads may add and remove loops at the same time.
             for known in self._loops.keyrefs():
                 ended = known()
                 if ended is not None and ended.is_closed():
@@ -233,7 +236,7 @@ class Core:
         return AsyncBatcher(AsyncHttp(self._headers, self._tls))
 
     def close(self) -> None:
-        """Closes the connections, after the background has released what is left to release."""
+        """Waits for pending releases in the background thread, and then closes the connections."""
         self.background.end()
         self._close_http()
 
@@ -250,7 +253,7 @@ class Core:
 
     # Calls.
 
-    def ask(
+    def read(
         self,
         path: str,
         body: Json,
@@ -267,7 +270,7 @@ class Core:
         self, path: str, body: Json, timeout: Optional[float] = None, *, retry: bool = True
     ) -> Steps[Json]:
         """Makes a change that happens at most once."""
-        request = self.numbers.request()
+        request = self.change_ids.request()
         try:
             body = {**body, "request": request.meta}
             return (yield from self._call(path, body, timeout, retry=retry))
@@ -297,18 +300,23 @@ class Core:
         timeout = self.timeout if timeout is None else timeout
         if not timeout > 0:
             raise Invalid(f"timeout is {timeout} s: it must be greater than 0")
-        is_of_cluster = _OF_CLUSTER.match(path) is not None
-        if self.namespace and not is_of_cluster:
+        is_cluster_wide = _CLUSTER_WIDE.match(path) is not None
+        if self.namespace and not is_cluster_wide:
             body = {"namespace": self.namespace, **body}
         content = json.dumps(body).encode()
         if ":" not in path:
-            # Lists and single things are read by GET, which has no body.
+            # List and get paths use GET, which has no body.
             query = {name: _query(value) for name, value in body.items()}
             path, content = f"{path}?{urlencode(query, doseq=True)}", b""
         # The timeout is enough for three tries, so a silent member does not use it up.
         one_try = one_try or max(timeout / 3, 0.3)
         until = now() + timeout
-        sent, why, pause, tries = False, "the timeout was over before the first try", PAUSE_MIN, 0
+        sent, reason, pause, tries = (
+            False,
+            "the timeout was over before the first try",
+            PAUSE_MIN,
+            0,
+        )
         split = ""
         while True:
             reply: object = None
@@ -324,39 +332,42 @@ class Core:
             member = self.member
             if reply is None:
                 limit, joins = min(left, one_try), not tries and may_join(path, body)
-                reply = yield Ask(self.members[member] + path, content, limit, joins)
+                reply = yield ApiRequest(self.members[member] + path, content, limit, joins)
             tries += 1
-            if isinstance(reply, Answer):
-                answer = reply.json()
-                cluster = _cluster(answer)
+            if isinstance(reply, ApiResponse):
+                response = reply.json()
+                cluster = _cluster(response)
                 self.cluster = self.cluster or cluster
                 if cluster and self.cluster and cluster != self.cluster:
-                    who = f"{self.members[member]} serves another cluster"
-                    split = f"{who} ({cluster}, not {self.cluster}). {_SPLIT}"
+                    source = f"{self.members[member]} serves another cluster"
+                    split = f"{source} ({cluster}, not {self.cluster}). {_SPLIT}"
                     if len(self.members) == 1:
-                        # This is the only address, and the new cluster has made the change.
+                        # The only endpoint has applied the change, but in its new cluster.
                         sent = self.is_replaced = True
                         break
                 elif (
                     reply.status < 400
-                    and answer is not None
-                    and ("header" in answer or is_of_cluster)
+                    and response is not None
+                    and ("header" in response or is_cluster_wide)
                 ):
-                    return answer
-                elif answer is None or not isinstance(answer.get("code"), str):
-                    # This is the response of a proxy, such as a maintenance page. The member may
-                    # have received the request.
-                    who = self.members[member]
-                    sent, why = True, f"{who} answered HTTP {reply.status}, but not as Tenure does"
-                elif answer["code"] == "NO_QUORUM":
-                    sent = sent or answer.get("outcome") == "unknown"
-                    why = answer.get("detail", "")
+                    return response
+                elif response is None or not isinstance(response.get("code"), str):
+                    # A proxy sent this response, such as a maintenance page. The member may have
+                    # received the request.
+                    source = self.members[member]
+                    sent, reason = (
+                        True,
+                        f"{source} responded with HTTP {reply.status}, but not as Tenure does",
+                    )
+                elif response["code"] == "NO_QUORUM":
+                    sent = sent or response.get("outcome") == "unknown"
+                    reason = response.get("detail", "")
                 else:
-                    if sent and changes and answer["code"] in _INCONCLUSIVE:
-                        answer["outcome"] = "unknown"
-                    raise refused(answer)
-            elif isinstance(reply, NoAnswer):
-                sent, why = sent or reply.sent, reply.why
+                    if sent and changes and response["code"] in _INCONCLUSIVE:
+                        response["outcome"] = "unknown"
+                    raise refused(response)
+            elif isinstance(reply, NoResponse):
+                sent, reason = sent or reply.sent, reply.reason
             if self.member == member:
                 self.member = (member + 1) % len(self.members)
             # Another member may be available, so there is a pause only after trying all of them.
@@ -365,26 +376,26 @@ class Core:
                     break
                 yield Pause(min(pause * random.uniform(0.75, 1), max(until - now(), 0)))
                 pause = min(pause * 2, PAUSE_MAX)
-        why = split or why
+        reason = split or reason
         if sent and changes:
-            raise Unknown(f"no response to {_CALL}, so it may have happened: {why}")
+            raise Unknown(f"no response to {_CALL}, so it may have happened: {reason}")
         where = ", ".join(self.members)
-        raise Unavailable(f"no server accepted {_CALL}. Is Tenure running at {where}? {why}")
+        raise Unavailable(f"no server accepted {_CALL}. Is Tenure running at {where}? {reason}")
 
-    def _choose(self, timeout: float) -> Steps[Optional[NoAnswer]]:
+    def _choose(self, timeout: float) -> Steps[Optional[NoResponse]]:
         """Chooses the cluster of this client before its first call. A member that lost its data may
-        serve a cluster of its own, so this is the cluster that most members serve, not that of the
-        first response. Members that were silent are asked again after all others, with more patience.
-        If none answers, the first later response decides."""
+        serve a cluster of its own, so the client chooses the cluster that most members serve, not
+        the first to respond. Members that did not respond are asked again, with a longer timeout.
+        If none responds, the first later response decides."""
         votes, until = Counter[str](), now() + timeout
         count = len(self.members)
         silent = [(self.member + i) % count for i in range(count)]
-        for patience in CHOOSE_TRIES:
+        for try_timeout in CHOOSE_TRIES:
             for left, member in zip(range(len(silent), 0, -1), list(silent)):
                 content = b'{"name": "-", "stale": true}'
-                one_try = min(patience, max((until - now()) / left, 0.01))
-                reply = yield Ask(f"{self.members[member]}/v1/locks:get", content, one_try)
-                cluster = _cluster(reply.json()) if isinstance(reply, Answer) else ""
+                one_try = min(try_timeout, max((until - now()) / left, 0.01))
+                reply = yield ApiRequest(f"{self.members[member]}/v1/locks:get", content, one_try)
+                cluster = _cluster(reply.json()) if isinstance(reply, ApiResponse) else ""
                 if cluster:
                     silent.remove(member)
                     votes[cluster] += 1
@@ -394,36 +405,37 @@ class Core:
                     return None
         most = votes.most_common(2)
         if len(most) == 2 and most[0][1] == most[1][1]:
-            why = f"{', '.join(self.members)} serve clusters {', '.join(votes)}. {_SPLIT}"
-            return NoAnswer(why, sent=False)
+            reason = f"{', '.join(self.members)} serve clusters {', '.join(votes)}. {_SPLIT}"
+            return NoResponse(reason, sent=False)
         if most:
             self.cluster = self.cluster or most[0][0]
         return None
 
-    def deliver(self, path: str, body: Json, patience: float = 0) -> Steps[Json]:
-        """Makes a change that must arrive, and may be repeated. If no response comes within the
-        timeout and `patience`, or if the caller is stopped, the background continues."""
+    def deliver(self, path: str, body: Json, retry_for: float = 0) -> Steps[Json]:
+        """Makes a change that must reach the server, and is safe to repeat. If no response arrives
+        within the timeout and `retry_for`, or if the caller is stopped, retries continue in the
+        background."""
         began, leaving = now(), sys.exc_info()[1]
         # SystemExit, Ctrl-C or a cancelled task: the program must end without waiting for a server.
         is_stopped = leaving is not None and not isinstance(leaving, Exception)
         try:
             while True:
                 try:
-                    timeout = STOP_PATIENCE if is_stopped else None
+                    timeout = STOP_TIMEOUT if is_stopped else None
                     return (yield from self.change(path, body, timeout))
                 except (Unavailable, Unknown):
-                    if is_stopped or now() >= began + patience:
+                    if is_stopped or now() >= began + retry_for:
                         raise
-        except Refused:
+        except RefusedError:
             raise
         except BaseException:
             since = began if is_stopped else None
-            self.background.finish(lambda: self.until_answered(path, body), since)
+            self.background.finish(lambda: self.retry_until_response(path, body), since)
             raise
 
     def deliver_later(self, path: str, body: Json) -> None:
-        """The same in the background."""
-        self.background.finish(lambda: self.until_answered(path, body))
+        """Like `deliver`, but entirely in the background."""
+        self.background.finish(lambda: self.retry_until_response(path, body))
 
     def keep(
         self,
@@ -439,30 +451,32 @@ class Core:
         while lease.lost() is None:
             pause = min(lease.pause(), lease.left())
             if pause > 0:
-                # In short steps, because the lease may end long before its next renewal.
+                # Sleep in short steps, because the lease may be ended long before its next renewal.
                 yield Pause(min(pause, CHECK_EVERY))
                 continue
             sent, short = now(), max(lease.ttl / 6, 0.1)
             try:
-                answer = yield from self.ask(path, body, short, short)
+                response = yield from self.read(path, body, short, short)
             except (SessionExpired, NotFound, Fenced) as error:
                 lease.end(str(error))
             except Error:
-                # Even after a failed login: an operator may repair that in time.
+                # Retry even after a failed login: an operator may fix it before the lease expires.
                 yield Pause(PAUSE_MIN)
             else:
-                lease.renewed(sent, ttl(answer) / 1000)
+                lease.renewed(sent, ttl(response) / 1000)
                 if then is not None:
                     yield from then()
 
-    def until_answered(self, path: str, body: Json, lease: Optional[Lease] = None) -> Steps[None]:
+    def retry_until_response(
+        self, path: str, body: Json, lease: Optional[Lease] = None
+    ) -> Steps[None]:
         """Repeats a change until a server has accepted or refused it."""
         pause = PAUSE_MIN
         while lease is None or lease.lost() is None:
             try:
                 yield from self.change(path, body)
                 return
-            except Refused as error:
+            except RefusedError as error:
                 if not error.retryable:
                     return
             except (Unavailable, Unknown):
@@ -481,16 +495,17 @@ class Background:
 
     def __init__(self, core: Core) -> None:
         self._core = weakref.ref(core)
-        # Reentrant: garbage collection of a session ends it, in any thread.
+        # The lock is reentrant, because garbage collection can end a session in any thread.
         self._mutex = threading.RLock()
         self._loop: Optional[AbstractEventLoop] = None
         self._http: Optional[AsyncBatcher] = None
         self._tasks: Set[asyncio.Task[Any]] = set()
         self._new_leases: List[Tuple[Lease, Steps[None]]] = []
         self._gathers_until = 0.0
-        """Until then, a task that has already been started will renew all `_new_leases`."""
+        """Until this time, a task that has already been started will renew all `_new_leases`."""
         self._unfinished: Dict[Callable[[], Steps[None]], Optional[float]] = {}
-        """Steps for which the end of the program waits, and since when it has waited for them."""
+        """Steps that must finish before the program exits, each with the time at which that wait
+        started."""
         self.resume: Callable[[], None] = lambda: None
 
     def spawn(self, steps: Steps[None]) -> None:
@@ -498,8 +513,8 @@ class Background:
         self._start(self._run(steps))
 
     def renew(self, lease: Lease, steps: Steps[None]) -> None:
-        """Runs the steps that renew a lease, unless it ends within a moment. Most leases do, and
-        waking this thread for each of them would cost more than their calls."""
+        """Runs the steps that renew a lease, after a short delay. Most leases end before then, and
+        waking the background thread for each of them would cost more than their calls."""
         if lease.pause() < 2 * RENEW_AFTER:
             return self.spawn(steps)
         with self._mutex:
@@ -510,7 +525,7 @@ class Background:
             self._new_leases.append((lease, steps))
 
     def finish(self, make: Callable[[], Steps[None]], began: Optional[float] = None) -> None:
-        """Runs steps for which the end of the program waits."""
+        """Runs steps in the background. An exiting program waits briefly for them."""
         self._unfinished[make] = began
         self._start(self._finish(make))
 
@@ -540,7 +555,7 @@ class Background:
         with self._mutex:
             loop = self._loop
             if loop is None:
-                if _exiting:  # A new thread would never start.
+                if _exiting:  # Python starts no new threads during exit.
                     return work.close()
                 loop = self._loop = _Loop()
                 threading.Thread(target=loop.run, name="tenure", daemon=True).start()
@@ -552,8 +567,8 @@ class Background:
         task.add_done_callback(self._tasks.discard)
 
     def pause(self) -> None:
-        """Pauses between two steps, until `resume`. If a process forks during an import, for
-        example, the child inherits half a module."""
+        """Pauses the background thread between two steps, until `resume`. A fork needs this: after
+        a fork during an import, for example, the child inherits half a module."""
         loop = self._loop
         if loop is None or loop is asyncio._get_running_loop():
             return
@@ -561,11 +576,11 @@ class Background:
 
         def pause() -> None:
             paused.set()
-            resumed.wait(FORK_PATIENCE)
+            resumed.wait(FORK_TIMEOUT)
 
         self.resume = resumed.set
         loop.call_soon_threadsafe(pause)
-        paused.wait(FORK_PATIENCE)
+        paused.wait(FORK_TIMEOUT)
 
     def end(self) -> None:
         """Waits for the unfinished steps, and stops."""
@@ -575,11 +590,11 @@ class Background:
         if loop is None:
             return
         start = now()
-        while any(now() < (one or start) + EXIT_PATIENCE for one in [*self._unfinished.values()]):
+        while any(now() < (one or start) + EXIT_TIMEOUT for one in [*self._unfinished.values()]):
             time.sleep(0.005)
         stopped = asyncio.run_coroutine_threadsafe(self._stop(), loop)
         with contextlib.suppress(Exception):
-            stopped.result(EXIT_PATIENCE)
+            stopped.result(EXIT_TIMEOUT)
         loop.call_soon_threadsafe(loop.stop)
 
     def __del__(self) -> None:
@@ -597,14 +612,14 @@ class Background:
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """The event loop of a background.
+    """The event loop of the background thread.
 
-    While it waits, other event loops can run in its thread. With gevent all threads are one, and
-    `asyncio.run` would always find this loop running.
+    While this loop waits for I/O, other event loops can run in its thread. With gevent all threads
+    are one, and `asyncio.run` would always find this loop running.
     """
 
     def __init__(self) -> None:
-        # Not imported by name: gevent may have replaced the class since then.
+        # Look the selector class up now, because gevent may have replaced it since the import.
         selector = selectors.DefaultSelector()
         self._wait = selector.select
         self._other: Optional[AbstractEventLoop] = None
@@ -639,7 +654,7 @@ _cores: weakref.WeakSet[Core] = weakref.WeakSet()
 # would remove the sockets from the parent's event loop.
 _inherited: List[Any] = []
 _exiting = False
-# `tenure.testing` sets this during a test.
+# Maps a core to the core of a test's server. `tenure.testing` sets it during a test.
 redirect: Optional[Callable[[Core], Core]] = None
 
 
@@ -684,8 +699,8 @@ def named(error: Error, call: str) -> None:
         error.args = (str(error.args[0]).replace(_CALL, f"`{call}`", 1),)
 
 
-def _cluster(answer: Optional[Json]) -> str:
-    """The id of the cluster that answered, or an empty text."""
-    header = answer.get("header") if answer else None
+def _cluster(response: Optional[Json]) -> str:
+    """Returns the id of the cluster that sent a response, or an empty string."""
+    header = response.get("header") if response else None
     id = header.get("cluster_id") if isinstance(header, dict) else None
     return id if isinstance(id, str) and id != "0" else ""

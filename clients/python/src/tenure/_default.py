@@ -24,7 +24,8 @@ def default() -> Client:
 
 
 class _CurrentDefault(Client):
-    """For decorators. They outlive the default client, which tests replace."""
+    """Forwards to the current default client. Decorators use it, because tests replace the default
+    client after the decorators were created."""
 
     def __init__(self) -> None:
         pass
@@ -43,7 +44,7 @@ def _of_default(
     signature = inspect.signature(method)
     _, *parameters = signature.parameters.values()
     function.__signature__ = signature.replace(parameters=parameters)  # type: ignore[attr-defined]
-    # So that `multiprocessing` can pass the function to a process.
+    # Let `multiprocessing` pickle the function, so that it can be passed to a process.
     function.__module__, function.__qualname__ = "tenure", method.__name__
     return function
 

@@ -1,9 +1,9 @@
-"""Errors, and what they say about the outcome.
+"""Errors, and what each one means for the outcome of a call.
 
 A change ends in one of four ways:
 
 - It succeeds.
-- A server refuses it (`Refused`). Nothing has changed.
+- A server refuses it (`RefusedError`). Nothing has changed.
 - No server accepts it (`Unavailable`). Nothing has changed.
 - It was sent, and no response came (`Unknown`). It may have happened, or may still happen. Another
   call would be a new change, so read first to find out.
@@ -52,11 +52,11 @@ class Failed(Error):
         )
 
 
-class Refused(Error):
+class RefusedError(Error):
     """A server refused the call."""
 
     def __init__(self, problem: Mapping[str, Any]) -> None:
-        # One argument that can be pickled: errors travel between processes.
+        # Keep a single argument that can be pickled, because errors are passed between processes.
         super().__init__(problem)
         self.code: str = problem.get("code", "OTHER")
         """The kind of error, such as `HELD`. Compare this, because texts may change."""
@@ -70,8 +70,8 @@ class Refused(Error):
         """How many seconds to wait before a retry."""
         self.outcome: str = problem.get("outcome", "not_applied")
         """`not_applied`: nothing has changed. `unknown`: an earlier try of this call may still have
-        happened. `applied`: it happened, and its response is no longer stored. `none`: the call only
-        reads."""
+        happened. `applied`: it happened, and its response is no longer stored. `none`: the call
+        only reads."""
 
     def __str__(self) -> str:
         return self.detail or self.code
@@ -82,12 +82,12 @@ class Refused(Error):
         return int(text) if text.isdecimal() else 0
 
 
-class Held(Refused):
-    """Another client holds it."""
+class HeldError(RefusedError):
+    """Another client holds the lock or resource."""
 
     @property
     def owner(self) -> str:
-        """Who holds the lock: the name of the holder, or else its session."""
+        """The holder of the lock: its name, or else its session."""
         return self.facts.get("holder", "")
 
     @property
@@ -96,52 +96,52 @@ class Held(Refused):
         return self.number("token")
 
 
-class WaitEnded(Held):
-    """The wait ended before it was free."""
+class WaitEnded(HeldError):
+    """The wait timed out before the lock or resource became free."""
 
 
-class Conflict(Refused):
+class Conflict(RefusedError):
     """A condition was not met."""
 
 
-class Fenced(Refused):
+class Fenced(RefusedError):
     """The token is stale: another client has taken over, or the lock is free."""
 
 
-class SessionExpired(Refused):
+class SessionExpired(RefusedError):
     """The session has ended."""
 
 
-class InFlight(Refused):
+class InFlight(RefusedError):
     """Another caller is doing the same work."""
 
 
-class Mismatch(Refused):
+class Mismatch(RefusedError):
     """The key was first used for another request."""
 
 
-class NeedsReconcile(Refused):
+class NeedsReconcile(RefusedError):
     """The process that did this work has died. Check whether the work was done, and decide."""
 
 
-class NotRetained(Refused):
-    """The work is done, but its result was not stored, or is no longer."""
+class NotRetained(RefusedError):
+    """The work is done, but its result was not stored, or is no longer stored."""
 
 
-class Deadlock(Refused):
+class Deadlock(RefusedError):
     """This wait would never end. Release what you hold."""
 
 
-class NotFound(Refused):
-    """It does not exist."""
+class NotFound(RefusedError):
+    """The object that the call refers to does not exist."""
 
 
-class TooMuch(Refused):
+class TooMuch(RefusedError):
     """A limit of rate, size or quota is reached."""
 
 
-class Denied(Refused):
-    """The user lacks the right, or the login failed."""
+class Denied(RefusedError):
+    """The user lacks the permission, or the login failed."""
 
 
 def may_have_happened(error: Optional[BaseException]) -> bool:
@@ -152,14 +152,14 @@ def may_have_happened(error: Optional[BaseException]) -> bool:
         seen.add(id(error))
         if isinstance(error, Unknown):
             return True
-        if isinstance(error, Refused) and error.outcome in ("unknown", "applied"):
+        if isinstance(error, RefusedError) and error.outcome in ("unknown", "applied"):
             return True
         error = error.__cause__
     return False
 
 
 _CLASSES = {
-    "HELD": Held,
+    "HELD": HeldError,
     "TIMEOUT_WAITING": WaitEnded,
     "CONFLICT": Conflict,
     "FENCED": Fenced,
@@ -178,6 +178,6 @@ _CLASSES = {
 }
 
 
-def refused(problem: Mapping[str, Any]) -> Refused:
-    """Creates the error for a response. Codes without their own class become `Refused`."""
-    return _CLASSES.get(problem.get("code", ""), Refused)(problem)
+def refused(problem: Mapping[str, Any]) -> RefusedError:
+    """Creates the error for a response. Codes without their own class become `RefusedError`."""
+    return _CLASSES.get(problem.get("code", ""), RefusedError)(problem)

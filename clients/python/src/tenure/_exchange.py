@@ -18,7 +18,7 @@ from contextvars import ContextVar
 from typing import Any, Callable, Generator, Iterable, Iterator, Optional, Set, Tuple
 
 from ._core import Core, Json, payload
-from ._errors import Error, Fenced, Invalid, Refused
+from ._errors import Error, Fenced, Invalid, RefusedError
 from ._lease import now
 from ._once import Attempt, end
 from ._responses import Headers, Response, restore, superseded
@@ -29,25 +29,27 @@ log = logging.getLogger("tenure")
 
 # The name of the exchange in a WSGI environment or an ASGI scope.
 EXCHANGE = "tenure.exchange"
-# Nothing was done, or the request may succeed later: the key is free for any other request.
+# Statuses that mean that nothing was done, or that the request may succeed later. They free the key
+# for any other request.
 RELEASED = (307, 308, 401, 403, 407, 409, 412, 419, 421, 423, 425, 428, 429)
 # A handler can set the outcome itself with this header: `final` or `retryable`. The client does not
 # receive it.
 OUTCOME = "idempotency-outcome"
-# Headers about the login, the time, the connection and the trace of one response.
+# Headers that are not stored, because they belong to one login, time, connection or trace.
 NOT_STORED = (
     *("set-cookie", "date", "content-length", "connection", "keep-alive", "proxy-authenticate"),
     *("proxy-authorization", "proxy-connection", "te", "trailer", "transfer-encoding", "upgrade"),
     *("traceparent", "tracestate", "x-request-id", "x-correlation-id"),
 )
-# The service stores no more.
+# The most header bytes that the server stores with a response.
 HEADER_BYTES_MAX = 64 << 10
 # Words in the addresses of login pages.
 LOGIN_WORDS = {
     *("login", "log_in", "log-in", "wp-login", "signin", "sign_in", "sign-in", "oauth", "oauth2"),
     "openid-connect",
 }
-# A stream continues without its client, so that a retry gets it. These limits stop an endless one.
+# A streamed response continues after its client disconnects, so that a retry can get it. These
+# limits stop an endless stream.
 ABANDONED_SECONDS_MAX = 3600.0
 ABANDONED_BYTES_MAX = 16 << 20
 
@@ -74,12 +76,12 @@ class Exchange:
 
     def __init__(self) -> None:
         self.is_claimed = False
-        """The decorator handles this request. Other requests pass unchanged."""
+        """True if the decorator handles this request. Other requests pass through unchanged."""
         self.is_finished = False
         self.effect_key = ""
         self.has_forgery_token = False
         self.replay: Optional[Response] = None
-        """What the client gets, if the response is a replay."""
+        """The stored response to send to the client, if this request is a replay."""
         self.head: Optional[Response] = None
         """The status and the headers that the application has sent."""
         self.length: Optional[int] = None
@@ -89,7 +91,7 @@ class Exchange:
         self._body, self._size, self._hash = bytearray(), 0, hashlib.sha256()
         self._uncommitted: Set[object] = set()
         self._is_superseded = False
-        # A handler in a thread may outlive its request.
+        # Needed because a handler in a thread may outlive its request.
         self._mutex = threading.Lock()
 
     @contextlib.contextmanager
@@ -128,7 +130,7 @@ class Exchange:
         uncommitted.add(transaction)
         return lambda: uncommitted.discard(transaction)
 
-    # The response.
+    # Recording the response.
 
     def start(self, status: int, headers: Headers) -> Headers:
         """Records the head of the response, and returns the headers for the client."""
@@ -154,10 +156,11 @@ class Exchange:
         return self.attempt is not None and has_time and self._size <= ABANDONED_BYTES_MAX
 
     def replacement(self) -> Optional[Response]:
-        """What to send instead of the application's response, if nothing was sent yet."""
+        """Returns a response to send instead of the application's, if nothing was sent yet."""
         if self.head is not None and self._is_superseded:
             return superseded(self.head)
-        # With another status, a middleware has replaced the replay, for example by an error.
+        # A different status means that middleware has replaced the replay, for example with an
+        # error.
         if self.head is not None and self.replay and self.replay.status == self.head.status:
             return restore(self.replay, self.head)
         return None
@@ -189,16 +192,18 @@ class Exchange:
             yield last
 
     def drain(self, chunks: Generator[bytes, None, None]) -> None:
-        """Finishes what `record` has returned, when the client reads no more."""
+        """Consumes the rest of the generator from `record`, after the client has stopped
+        reading."""
         abandoned = now()
         with contextlib.closing(chunks):
             while self.is_worth_finishing(abandoned) and next(chunks, None) is not None:
                 pass
 
-    # The end.
+    # Ending the attempt.
 
     def finish(self, is_complete: bool) -> None:
-        """Ends the attempt. `is_complete`: the application has sent all, and did not fail."""
+        """Ends the attempt. `is_complete`: the application has sent the whole response, and did not
+        fail."""
         taken = self._take_attempt()
         if taken is not None:
             taken[0].run(self._end(taken[1], is_complete))
@@ -214,7 +219,7 @@ class Exchange:
         if taken is not None:
             taken[0].background.finish(lambda: end(taken[1], "fail", {"unknown": True}))
 
-    # Otherwise the heartbeats would keep the attempt of a dropped request alive forever.
+    # Without this, heartbeats would keep the attempt of a dropped request alive forever.
     __del__ = _abandon
 
     def _take_attempt(self) -> Optional[Tuple[Core, Attempt]]:
@@ -230,10 +235,10 @@ class Exchange:
             yield from end(attempt, call, outcome)
         except Fenced:
             self._is_superseded = True
-        except Refused as error:
+        except RefusedError as error:
             log.warning("the response for key `%s` is not stored: %s", self._key, error)
         except Error:
-            pass  # The response does not wait for the service: the background continues.
+            pass  # Do not delay the response: retries continue in the background.
 
     def _decide(self, is_complete: bool) -> Tuple[str, Json]:
         head, unknown = self.head, ("fail", {"unknown": True})
@@ -242,7 +247,7 @@ class Exchange:
         if self._outcome == "retryable":
             return "fail", {"retryable": True}
         if self._outcome != "final":
-            # The page may send the same request again, with a new token.
+            # After a stale CSRF token, the page may send the same request again with a new token.
             may_be_stale = self.has_forgery_token and head.status in (400, 422)
             if head.status in RELEASED or may_be_stale:
                 return "fail", {"nothing_ran": True}

@@ -4,8 +4,8 @@ A call needs little of HTTP: one request and one response, on a connection that 
 libraries spend several times as much processor time on that as all the rest of a call.
 
 Each request has a connection to itself, so it never waits behind another one. Nothing is retried
-here: a failure becomes a `NoAnswer`, which says whether the member may have received the request.
-The timeout limits how long the member may be silent, so a large value can take longer.
+here: a failure becomes a `NoResponse`, which records whether the member may have received the
+request. The timeout limits how long the member may be silent, so a large value can take longer.
 """
 
 from __future__ import annotations
@@ -37,14 +37,15 @@ from typing import (
 from urllib.parse import quote, urlsplit
 
 from ._lease import now
-from ._steps import Answer, Ask, NoAnswer, Reply
+from ._steps import ApiRequest, ApiResponse, NoResponse, Reply
 
 T = TypeVar("T")
 
 CONNECT_TIMEOUT = 1.0
 # Routers forget idle connections without notice, so older ones are not used again.
 IDLE_SECONDS = 5.0
-# For each member. Connections in use need no limit: each caller has at most one.
+# The limit on idle connections per member. Connections in use need no limit: each caller has at
+# most one.
 IDLE_MAX = 64
 HEAD_BYTES_MAX = 64 << 10
 BODY_BYTES_MAX = 256 << 20
@@ -74,7 +75,7 @@ def locate(url: str) -> Tuple[Origin, bytes, bytes]:
     return Origin(host, parts.port, parts.scheme == "https"), authority.encode(), path.encode()
 
 
-class BadAnswer(OSError):
+class BadResponse(OSError):
     """The bytes from the server are not a complete HTTP response."""
 
 
@@ -88,10 +89,10 @@ class Parser:
         self.keeps_alive = False
         """The response is complete, and the connection can carry another request."""
         self._buffer = bytearray()
-        self._reading = self._answer()
+        self._reading = self._response()
         next(self._reading)
 
-    def feed(self, data: bytes) -> Optional[Answer]:
+    def feed(self, data: bytes) -> Optional[ApiResponse]:
         """Returns the response once it is complete. Empty `data` is the end of the connection."""
         try:
             self._reading.send(data)
@@ -99,13 +100,13 @@ class Parser:
             return end.value  # type: ignore[no-any-return]
         return None
 
-    def _answer(self) -> Reading[Answer]:
+    def _response(self) -> Reading[ApiResponse]:
         status = 100
-        while status < 200:  # Interim answers precede the real one.
+        while status < 200:  # Skip interim (1xx) responses.
             head = (yield from self._until(b"\r\n\r\n")).lower()
             first = _STATUS.match(head)
             if first is None:
-                raise BadAnswer("the response is not HTTP/1.1")
+                raise BadResponse("the response is not HTTP/1.1")
             status, closes = int(first[2]), first[1] == b"0"
         length, is_chunked = None, False
         for name, value in _FRAMING.findall(head):
@@ -114,12 +115,12 @@ class Parser:
                 closes = closes or b"close" in value
             elif name == b"transfer-encoding":
                 if value != b"chunked":
-                    raise BadAnswer("the response has an unknown transfer-encoding")
+                    raise BadResponse("the response has an unknown transfer-encoding")
                 is_chunked = True
             elif value.isdigit() and len(value) < 20 and length in (None, int(value)):
                 length = int(value)
             else:
-                raise BadAnswer("the response has an invalid content-length")
+                raise BadResponse("the response has an invalid content-length")
         if status in (204, 304):
             body = b""
         elif is_chunked:
@@ -131,24 +132,24 @@ class Parser:
             while data := (yield):
                 self._buffer += data
                 _check_size(len(self._buffer))
-            return Answer(status, bytes(self._buffer))
+            return ApiResponse(status, bytes(self._buffer))
         # Surplus bytes would be mistaken for the response to the next request.
         self.keeps_alive = not closes and not self._buffer
-        return Answer(status, body)
+        return ApiResponse(status, body)
 
     def _chunks(self) -> Reading[bytes]:
         body = bytearray()
         while True:
             found = _CHUNK.match((yield from self._until(b"\r\n")))
             if found is None:
-                raise BadAnswer("the response has an invalid chunk")
+                raise BadResponse("the response has an invalid chunk")
             size = int(found[1], 16)
             if size == 0:
                 break
             _check_size(len(body) + size)
             body += yield from self._exactly(size)
             if (yield from self._exactly(2)) != b"\r\n":
-                raise BadAnswer("the response has an invalid chunk")
+                raise BadResponse("the response has an invalid chunk")
         while (yield from self._until(b"\r\n")):
             pass  # Trailers.
         return bytes(body)
@@ -156,7 +157,7 @@ class Parser:
     def _until(self, mark: bytes) -> Reading[bytes]:
         while (at := self._buffer.find(mark, 0, HEAD_BYTES_MAX)) < 0:
             if len(self._buffer) >= HEAD_BYTES_MAX:
-                raise BadAnswer("the headers of the response are too large")
+                raise BadResponse("the headers of the response are too large")
             self._add((yield))
         taken = bytes(self._buffer[:at])
         del self._buffer[: at + len(mark)]
@@ -171,21 +172,21 @@ class Parser:
 
     def _add(self, data: bytes) -> None:
         if not data:
-            raise BadAnswer("the server closed the connection without a complete answer")
+            raise BadResponse("the server closed the connection without a complete response")
         self._buffer += data
 
 
 def _check_size(size: int) -> None:
     if size > BODY_BYTES_MAX:
-        raise BadAnswer(f"the response is larger than {BODY_BYTES_MAX >> 20} MiB")
+        raise BadResponse(f"the response is larger than {BODY_BYTES_MAX >> 20} MiB")
 
 
 C = TypeVar("C", socket.socket, "Connection")
 
 
 class Pool(Generic[C]):
-    """The idle connections. It has no mutex, which a fork or a signal could find locked: each
-    operation of a deque is atomic."""
+    """A pool of idle connections. It needs no mutex, because each deque operation is atomic. A
+    mutex could be left locked by a fork or a signal."""
 
     def __init__(self, headers: Mapping[str, str], tls: ssl.SSLContext) -> None:
         self._headers = "".join(f"{name}: {value}\r\n" for name, value in headers.items()).encode()
@@ -193,16 +194,16 @@ class Pool(Generic[C]):
         self._idle: DefaultDict[Origin, Deque[Tuple[C, float]]] = defaultdict(deque)
         self._is_closed = False
 
-    def _request(self, ask: Ask) -> bytes:
-        _, host, path = locate(ask.url)
-        if not ask.body:
+    def _request(self, request: ApiRequest) -> bytes:
+        _, host, path = locate(request.url)
+        if not request.body:
             return b"GET %b HTTP/1.1\r\nhost: %b\r\n%b\r\n" % (path, host, self._headers)
         form = b"POST %b HTTP/1.1\r\nhost: %b\r\n%bcontent-length: %d\r\n\r\n%b"
-        return form % (path, host, self._headers, len(ask.body), ask.body)
+        return form % (path, host, self._headers, len(request.body), request.body)
 
     def _take(self, origin: Origin) -> Optional[C]:
-        """Returns an idle connection that the member has not closed. A request on a closed one
-        would have an unknown outcome."""
+        """Returns an idle connection that the member has not closed. A request on a closed
+        connection would have an unknown outcome."""
         idle = self._idle[origin]
         while True:
             try:
@@ -241,40 +242,42 @@ def _is_quiet(descriptor: int) -> bool:
     return not poll.poll(0)
 
 
-def _no_answer(error: BaseException, sent: bool) -> NoAnswer:
-    return NoAnswer(str(error) or type(error).__name__, sent)
+def _no_response(error: BaseException, sent: bool) -> NoResponse:
+    return NoResponse(str(error) or type(error).__name__, sent)
 
 
 class Http(Pool[socket.socket]):
     """Sends requests in the threads of their callers."""
 
-    def send(self, ask: Ask) -> Reply:
-        connection = self.connect(locate(ask.url)[0], ask.timeout)
-        return connection if isinstance(connection, NoAnswer) else self.send_on(connection, ask)
+    def send(self, request: ApiRequest) -> Reply:
+        connection = self.connect(locate(request.url)[0], request.timeout)
+        return (
+            connection if isinstance(connection, NoResponse) else self.send_on(connection, request)
+        )
 
-    def send_on(self, connection: socket.socket, ask: Ask) -> Reply:
+    def send_on(self, connection: socket.socket, request: ApiRequest) -> Reply:
         is_reusable = False
         try:
-            connection.settimeout(ask.timeout)
-            is_written, parser = _write(connection, self._request(ask)), Parser()
-            while (answer := parser.feed(connection.recv(65536))) is None:
+            connection.settimeout(request.timeout)
+            is_written, parser = _write(connection, self._request(request)), Parser()
+            while (response := parser.feed(connection.recv(65536))) is None:
                 pass
             is_reusable = is_written and parser.keeps_alive
-            return answer
+            return response
         except OSError as error:
-            return _no_answer(error, sent=True)
+            return _no_response(error, sent=True)
         finally:
             if is_reusable:
-                self.put_back(locate(ask.url)[0], connection)
+                self.put_back(locate(request.url)[0], connection)
             else:
                 connection.close()
 
-    def connect(self, origin: Origin, timeout: float) -> Union[socket.socket, NoAnswer]:
+    def connect(self, origin: Origin, timeout: float) -> Union[socket.socket, NoResponse]:
         """Returns an idle or a new connection, for `send_on`."""
         try:
             return self._take(origin) or self._open(origin, timeout)
         except OSError as error:
-            return _no_answer(error, sent=False)
+            return _no_response(error, sent=False)
 
     def _open(self, origin: Origin, timeout: float) -> socket.socket:
         connection = socket.create_connection(origin[:2], min(timeout, CONNECT_TIMEOUT))
@@ -289,12 +292,12 @@ class Http(Pool[socket.socket]):
 
 
 def _write(connection: socket.socket, request: bytes) -> bool:
-    """Returns false if the server stopped reading. It may still have answered, for example that the
-    request is too large."""
+    """Sends a request. Returns false if the server stopped reading. The server may still have
+    responded, for example with an error that the request is too large."""
     rest = memoryview(request)
     try:
         while rest:
-            # In pieces, because with TLS the timeout applies to all that one `send` gets.
+            # Send in pieces, because with TLS the timeout applies to a whole `send` call.
             rest = rest[connection.send(rest[:65536]) :]
     except socket.timeout:
         raise
@@ -316,14 +319,14 @@ class Connection(asyncio.Protocol):
         transport, loop = self._transport, asyncio.get_running_loop()
         self.is_reusable = False
         if transport is None:
-            return NoAnswer("the server closed the connection", sent=False)
+            return NoResponse("the server closed the connection", sent=False)
 
         def progress() -> Tuple[int, int]:
             return self._received, transport.get_write_buffer_size()
 
         def check(before: Tuple[int, int]) -> None:
             if self._transport is None or progress() == before:
-                self._end(NoAnswer("timed out", sent=True))
+                self._end(NoResponse("timed out", sent=True))
             else:
                 self._timer = loop.call_later(timeout, check, progress())
 
@@ -348,13 +351,13 @@ class Connection(asyncio.Protocol):
             return self.close()  # These bytes belong to no request.
         self._received += len(data)
         try:
-            answer = self._parser.feed(data)
-        except BadAnswer as error:
-            return self._end(_no_answer(error, sent=True))
-        if answer is not None:
+            response = self._parser.feed(data)
+        except BadResponse as error:
+            return self._end(_no_response(error, sent=True))
+        if response is not None:
             is_written = self._transport is not None and not self._transport.get_write_buffer_size()
             self.is_reusable = is_written and self._parser.keeps_alive
-            self._end(answer)
+            self._end(response)
 
     def eof_received(self) -> None:
         self.data_received(b"")
@@ -362,7 +365,7 @@ class Connection(asyncio.Protocol):
     def connection_lost(self, error: Optional[Exception]) -> None:
         self._transport = None
         if error is not None:
-            self._end(_no_answer(error, sent=True))
+            self._end(_no_response(error, sent=True))
         self.data_received(b"")
 
     def fileno(self) -> int:
@@ -377,22 +380,22 @@ class Connection(asyncio.Protocol):
 class AsyncHttp(Pool[Connection]):
     """Sends the requests of one event loop."""
 
-    async def send(self, ask: Ask) -> Reply:
-        connection = await self.connect(locate(ask.url)[0], ask.timeout)
-        if isinstance(connection, NoAnswer):
+    async def send(self, request: ApiRequest) -> Reply:
+        connection = await self.connect(locate(request.url)[0], request.timeout)
+        if isinstance(connection, NoResponse):
             return connection
-        return await self.send_on(connection, ask)
+        return await self.send_on(connection, request)
 
-    async def send_on(self, connection: Connection, ask: Ask) -> Reply:
+    async def send_on(self, connection: Connection, request: ApiRequest) -> Reply:
         try:
-            return await connection.exchange(self._request(ask), ask.timeout)
+            return await connection.exchange(self._request(request), request.timeout)
         finally:
             if connection.is_reusable:
-                self.put_back(locate(ask.url)[0], connection)
+                self.put_back(locate(request.url)[0], connection)
             else:
                 connection.close()
 
-    async def connect(self, origin: Origin, timeout: float) -> Union[Connection, NoAnswer]:
+    async def connect(self, origin: Origin, timeout: float) -> Union[Connection, NoResponse]:
         """Returns an idle or a new connection, for `send_on` or `put_back`."""
         connection = self._take(origin)
         if connection is not None:
@@ -405,13 +408,13 @@ class AsyncHttp(Pool[Connection]):
                 lookup = loop.getaddrinfo(origin.host, origin.port, type=socket.SOCK_STREAM)
                 addresses = [str(one[4][0]) for one in await _within(timeout, lookup)]
         except OSError as error:
-            return _no_answer(error, sent=False)
+            return _no_response(error, sent=False)
         for address in addresses:
             try:
                 return await self._open(origin, address, timeout)
             except OSError as error:
                 failure = error
-        return _no_answer(failure, sent=False)
+        return _no_response(failure, sent=False)
 
     async def _open(self, origin: Origin, address: str, timeout: float) -> Connection:
         loop, connection = asyncio.get_running_loop(), Connection()
@@ -420,7 +423,7 @@ class AsyncHttp(Pool[Connection]):
             lambda: connection, address, origin.port, ssl=tls, server_hostname=name
         )
         try:
-            # The handshake of TLS gets as much time as that of TCP.
+            # The TLS handshake gets as much time as the TCP handshake.
             await _within(timeout * 2 if tls else timeout, opening)
         except BaseException:
             connection.close()

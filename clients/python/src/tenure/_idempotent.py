@@ -5,7 +5,7 @@ its response is stored. Later requests with the key get the same bytes. Requests
 refused, so they never share a response.
 
 This module has the decorator, which decides whether the handler runs. It does not store the
-response, because the application may commit much later: `_exchange.py` explains who does.
+response, because the application may commit much later: see `_exchange.py`.
 
 If the process dies while a request runs, or if the request fails with 5xx, it is unknown whether
 its work was done. The next request is refused with 409, unless `on_death` is `retry`.
@@ -56,7 +56,7 @@ RETENTION = 24 * 3600.0
 KEY_RETENTION = 7 * RETENTION
 # The longest retention that the service accepts: a hundred years.
 FOREVER_MS = 3_155_760_000_000
-# These need a key. All other methods can be repeated as they are.
+# The methods that need a key. All other methods are safe to repeat without one.
 UNSAFE = ("POST", "PATCH")
 # The parameters in which FastAPI passes the request, and the result of the caller's dependency.
 REQUEST, CALLER = "tenure_request", "tenure_caller"
@@ -124,7 +124,8 @@ class Rule:
         """The handler's signature, with the parameters that make FastAPI pass what we need."""
         signature = inspect.signature(handler)
         try:
-            # The frameworks may look for the names in annotations in the wrong module.
+            # Resolve annotations here, because a framework may look up their names in the wrong
+            # module.
             hints = typing.get_type_hints(handler, include_extras=True)
         except (NameError, TypeError):
             hints = {}
@@ -154,7 +155,8 @@ def _is_async(function: object) -> bool:
 
 
 def _is_of_ninja(signature: inspect.Signature) -> bool:
-    """Django Ninja also reads signatures, and would take our parameters for those of the query."""
+    """Whether the handler belongs to Django Ninja, which also reads signatures and would treat our
+    extra parameters as query parameters."""
     request = signature.parameters.get("request")
     if request is None or "ninja" not in sys.modules:
         return False
@@ -166,7 +168,7 @@ def _request_dependency(has_header: bool) -> Callable[..., Any]:
     """A dependency of FastAPI that returns the request, and puts the header into OpenAPI."""
     import fastapi
 
-    # Not required, or FastAPI would answer a request without it with its own error.
+    # The header is optional here, or FastAPI would reject a request without it with its own error.
     header = fastapi.Header(
         None,
         alias="Idempotency-Key",
@@ -216,7 +218,7 @@ class Call:
         return _is_async(inspect.unwrap(self.handler, stop=_is_async))
 
     def serve(self, is_async: bool) -> Steps[Any]:
-        """Runs the handler, or responds in its place."""
+        """Runs the handler, or returns a replay or an error instead."""
         adapter, self.is_async = self.adapter, is_async
         exchange = adapter.context.get(EXCHANGE) if adapter else current.get()
         if exchange is not None and exchange.attempt is not None:
@@ -254,8 +256,9 @@ class Call:
             return (yield Do(self.work))
 
     def _serve_test(self, adapter: Adapter) -> Steps[Any]:
-        """No framework will finish this request, so it ends when the handler returns. A result that
-        only the framework could turn into bytes is not stored."""
+        """Serves a handler that a test calls directly. No framework will finish this request, so it
+        ends when the handler returns. A result that only the framework could serialize is not
+        stored."""
         exchange = Exchange()
         response = yield from self._admit(adapter, exchange)
         if response is not None:
@@ -276,7 +279,8 @@ class Call:
 
     def _stream(self, adapter: Adapter, exchange: AsgiExchange) -> Any:
         """FastAPI calls a generator function on the event loop, and starts the response before it
-        asks for the first item. So the exchange holds the response until it is admitted."""
+        asks for the first item. So the exchange delays the response until the request is
+        admitted."""
         self.is_async = exchange.is_claimed = True
         admitting = self.core.run_async(self._admit(adapter, exchange))
         admission = exchange.admission = asyncio.run_coroutine_threadsafe(admitting, exchange.loop)
@@ -319,8 +323,8 @@ class Call:
         except ValueError as error:
             return problem(400, "key-malformed", "new-key", str(error))
         if caller is None:
-            why = "a request with a key needs a known caller"
-            return problem(401, "caller-missing", "same-key", why)
+            detail = "a request with a key needs a known caller"
+            return problem(401, "caller-missing", "same-key", detail)
         exchange.is_claimed = True
         digest = yield from self._fingerprint(adapter, exchange)
         if isinstance(digest, Response):
@@ -370,8 +374,8 @@ class Call:
                 raise Invalid("caller must be a function of the request, or `Depends` in FastAPI")
             caller = yield from self._read(adapter, exchange, caller)
         if isinstance(caller, bool) or not isinstance(caller, (str, int, uuid.UUID, type(None))):
-            # The text of an object can differ at the next try, which would then run again. And all
-            # users who are logged in would share `True`, and therefore their keys.
+            # Reject objects, whose text can differ in a retry, which would then run again. Reject
+            # booleans, because all logged-in users would share `True`, and therefore their keys.
             kind = type(caller).__name__
             raise Invalid(
                 f"the caller is a {kind}: return something that never changes, like user.id"
@@ -381,10 +385,10 @@ class Call:
 
     def _fingerprint(self, adapter: Adapter, exchange: Exchange) -> Steps[Union[bytes, Response]]:
         request, limit = adapter.request, self.rule.max_body
-        why = (
+        detail = (
             f"a request with a key can have at most {limit} bytes here: `max_body` sets this limit"
         )
-        too_large = problem(413, "request-too-large", "new-key", why)
+        too_large = problem(413, "request-too-large", "new-key", detail)
         length = str(request.headers.get("content-length", ""))
         if length.isdecimal() and int(length) > limit:
             return too_large
@@ -393,8 +397,8 @@ class Call:
             if content is None:
                 content = yield from self._await(exchange, lambda: adapter.read_body(limit))
         except Incomplete:
-            why = "the request is incomplete: nothing was done"
-            return problem(400, "request-unreadable", "same-key", why)
+            detail = "the request is incomplete: nothing was done"
+            return problem(400, "request-unreadable", "same-key", detail)
         body, fields = (content, None) if isinstance(content, bytes) else (b"", content)
         if len(body) > limit:
             return too_large
@@ -403,7 +407,8 @@ class Call:
         return fingerprint(request.method, _raw(path), query, kind, body, fields)
 
     def _read(self, adapter: Adapter, exchange: Exchange, function: Any) -> Steps[Any]:
-        """Calls a function of the user. `request.headers["X-User"]` raises without the header."""
+        """Calls the user's `key` or `caller` function. A `KeyError`, as from
+        `request.headers["X-User"]` without that header, yields `None`."""
         function = adapter.off_loop(function) if self.is_async else function
         try:
             return (yield from self._await(exchange, lambda: function(adapter.request)))
@@ -432,7 +437,7 @@ class Call:
 
 
 def _is_generator(function: Callable[..., Any]) -> bool:
-    """Like FastAPI, this looks through the wrappers of other decorators."""
+    """Whether a function is a generator. Like FastAPI, this unwraps other decorators."""
     return _yields(inspect.unwrap(function, stop=_yields))
 
 

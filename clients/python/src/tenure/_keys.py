@@ -4,8 +4,8 @@ A key that was built from a missing value is the same for everyone, so only the 
 served. A key that contains an object's address or a set differs in each process, so the work runs
 again. Neither fails by itself, so such keys are refused before anything is sent.
 
-All clients follow the same rules: see `once_keys` in `tests/conformance/idempotency.json`.
-This one also refuses `order-{id}`, which is an f-string without its `f`.
+All clients follow the same rules: see `once_keys` in `tests/conformance/idempotency.json`. This
+client also refuses `order-{id}`, which is an f-string without its `f`.
 """
 
 from __future__ import annotations
@@ -35,9 +35,10 @@ _FRAGMENTS = [
     (re.compile(r"\{[^{}:]*, [^{}:]*\}"), "the order of a set varies. Sort and join its items"),
 ]
 _EMPTY_FIELD = re.compile(r"(?:^|,)([a-z_. -]*)=\s*(?:,|$)")
-# Random ids can also end with `-`, but they have capitals or digits.
+# Matches a key that ends in a separator. Random ids can also end with `-`, but they contain
+# capitals or digits.
 _CUT_SHORT = re.compile(r"[-a-z_:/.]*[-:]")
-# The parts of a transaction whose `key` names work.
+# The parts of a transaction whose `key` field is an idempotency key.
 _KEYED = ("record", "not_done", "idempotency_begin")
 
 
@@ -66,12 +67,13 @@ def id_text(key: Id) -> str:
 
 
 def is_made_by_mistake(text: str) -> bool:
-    """Whether a text was formatted from `None`, or from an object without a text of its own."""
+    """Whether a string was formatted from `None`, or from an object with the default `repr`."""
     return re.search(rf"(?<!{_LETTER})None(?!{_LETTER})| at 0x", text) is not None
 
 
 def with_checked_keys(part: Any, name: str = "") -> Any:
-    """Returns a part of a transaction, with the keys of its work and of its jobs as text."""
+    """Returns a part of a transaction, with its idempotency keys and job keys validated and
+    converted to text."""
     if isinstance(part, (list, tuple)):
         return [with_checked_keys(item) for item in part]
     if not isinstance(part, Mapping) or name in ("headers", "metadata"):
@@ -84,26 +86,26 @@ def with_checked_keys(part: Any, name: str = "") -> Any:
     return checked
 
 
-def _text(value: object, what: str) -> str:
+def _text(value: object, label: str) -> str:
     if isinstance(value, UUID):
         return str(value)
     if isinstance(value, numbers.Integral) and not isinstance(value, bool):
         return str(int(value))
     if value is None or (isinstance(value, str) and not value.strip()):
-        raise Invalid(f"{what} is empty: is a variable not set?")
+        raise Invalid(f"{label} is empty: is a variable not set?")
     if not isinstance(value, str):
         hint = "its isoformat()" if hasattr(value, "isoformat") else "text, an integer or a UUID"
-        raise Invalid(f"{what} has the type {type(value).__name__}: use {hint}")
+        raise Invalid(f"{label} has the type {type(value).__name__}: use {hint}")
     # `str()` would return the name of an enum, and not its value.
     text = str.__str__(value)
     for found in _MISTAKE.finditer(text):
         if found["missing"]:
-            raise Invalid(f"{what} is `{text}`: `{found[0]}` suggests that a value is missing")
+            raise Invalid(f"{label} is `{text}`: `{found[0]}` suggests that a value is missing")
         if found["address"]:
-            raise Invalid(f"{what} is `{text}`: it contains an object's address. Use its id")
-    for fragment, why in _FRAGMENTS:
+            raise Invalid(f"{label} is `{text}`: it contains an object's address. Use its id")
+    for fragment, reason in _FRAGMENTS:
         if fragment.search(text):
-            raise Invalid(f"{what} is `{text}`: {why}")
+            raise Invalid(f"{label} is `{text}`: {reason}")
     return text
 
 

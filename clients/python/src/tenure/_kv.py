@@ -22,7 +22,7 @@ class Record:
     key: str
     value: bytes
     version: int
-    """The number of changes since the key was created, which counts as the first."""
+    """1 when the key is created, incremented by each change."""
     revision: int
     """The revision of the last change."""
 
@@ -38,7 +38,8 @@ def _record(record: Mapping[str, Any]) -> Record:
 
 
 def _required(held: GrantBase) -> Json:
-    """The condition that a lock is held. Raises `Lost` if this process knows that it is not."""
+    """Returns the condition that a lock is held. Raises `Lost` if the client has already detected
+    its loss."""
     held.check()
     return {"name": held.name, "token": held.token, "session": held.session}
 
@@ -69,17 +70,17 @@ def put(
         body["session"] = session.id
     if lock is not None:
         body["require_locks"] = [_required(lock)]
-    answer = yield from on._core.change("/v1/kv:put", body, timeout)
-    return int(answer["header"]["revision"])
+    response = yield from on._core.change("/v1/kv:put", body, timeout)
+    return int(response["header"]["revision"])
 
 
 def get(on: HasCore, key: str) -> Steps[Optional[Record]]:
     """Reads a key. Returns `None` if it does not exist."""
     try:
-        answer = yield from on._core.ask("/v1/kv:get", {"key": key})
+        response = yield from on._core.read("/v1/kv:get", {"key": key})
     except NotFound:
         return None
-    return _record(answer["record"])
+    return _record(response["record"])
 
 
 def delete(on: HasCore, key: str, *, lock: Optional[GrantBase] = None) -> Steps[bool]:
@@ -87,8 +88,8 @@ def delete(on: HasCore, key: str, *, lock: Optional[GrantBase] = None) -> Steps[
     body: Json = {"key": key}
     if lock is not None:
         body["require_locks"] = [_required(lock)]
-    answer = yield from on._core.change("/v1/kv:delete", body)
-    return int(answer["deleted"]) > 0
+    response = yield from on._core.change("/v1/kv:delete", body)
+    return int(response["deleted"]) > 0
 
 
 def list_keys(on: HasCore, prefix: str) -> Steps[List[Record]]:
@@ -96,11 +97,11 @@ def list_keys(on: HasCore, prefix: str) -> Steps[List[Record]]:
     records: List[Record] = []
     body: Json = {"key": prefix, "prefix": True}
     while True:
-        answer = yield from on._core.ask("/v1/kv:range", body)
-        records += map(_record, answer["records"])
-        if not answer["next"]:
+        response = yield from on._core.read("/v1/kv:range", body)
+        records += map(_record, response["records"])
+        if not response["next"]:
             return records
-        body["resume"] = answer["next"]
+        body["resume"] = response["next"]
 
 
 def add(
@@ -115,8 +116,8 @@ def add(
     """Adds to a counter, and returns its new value. Raises `Conflict` if that would be below `min`
     or above `max`."""
     body = _add(counter, by, min, max)
-    answer = yield from on._core.change("/v1/counters:add", body, timeout)
-    return int(answer["counter"]["value"])
+    response = yield from on._core.change("/v1/counters:add", body, timeout)
+    return int(response["counter"]["value"])
 
 
 def _add(counter: str, by: int, min: Optional[int], max: Optional[int]) -> Json:
@@ -127,8 +128,8 @@ def _add(counter: str, by: int, min: Optional[int], max: Optional[int]) -> Json:
 def next_number(on: HasCore, sequence: str, count: int = 1) -> Steps[range]:
     """Takes numbers that no other caller gets. There may be gaps."""
     body = {"name": sequence, "block": count}
-    answer = yield from on._core.change("/v1/sequences:next", body)
-    return range(int(answer["first"]), int(answer["last"]) + 1)
+    response = yield from on._core.change("/v1/sequences:next", body)
+    return range(int(response["first"]), int(response["last"]) + 1)
 
 
 class Txn:
@@ -201,8 +202,8 @@ class TxnResult:
     """The outcome of a transaction. It is true if all conditions were met."""
 
     succeeded: bool
-    answers: Sequence[Json]
-    """The response of each change, as in the HTTP API."""
+    responses: Sequence[Json]
+    """The response to each operation, in the format of the HTTP API."""
     failed: Optional[Json] = field(default=None)
     """The first condition that was not met, and the current state."""
 
@@ -212,8 +213,8 @@ class TxnResult:
 
 def run(on: HasCore, txn: Txn, *, timeout: Optional[float] = None) -> Steps[TxnResult]:
     """Runs a transaction in one step."""
-    answer = yield from on._core.change("/v1/txn:run", txn._body, timeout)
-    return TxnResult(answer["succeeded"], answer["answers"], answer.get("failed"))
+    response = yield from on._core.change("/v1/txn:run", txn._body, timeout)
+    return TxnResult(response["succeeded"], response["answers"], response.get("failed"))
 
 
 def change(
@@ -238,7 +239,7 @@ def read(
     """Makes any other reading call, such as `client.read("locks:get", {"name": "a"})`,
     `client.read("queues/mails")` or `client.read("queues")`."""
     try:
-        return (yield from on._core.ask(f"/v1/{call}", body or {}, timeout))
+        return (yield from on._core.read(f"/v1/{call}", body or {}, timeout))
     except (Unavailable, Unknown) as error:
         named(error, call)
         raise

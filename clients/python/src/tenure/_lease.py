@@ -1,9 +1,10 @@
-"""Until when this process may act, on a clock that also runs while the machine sleeps.
+"""Leases: how long this process may act, on a clock that also runs while the machine sleeps.
 
-The deadline is the time when the last answered renewal was *sent*, plus 99 % of the ttl, minus a
-margin. The server counts from a later moment, so no other process gets the thing earlier. Each
+The deadline is the time when the last successful renewal was *sent*, plus 99 % of the ttl, minus a
+margin. The server measures from a later moment, so no other process gets the resource earlier. Each
 check reads the clock, so a process that was frozen detects the loss at its next check, even if no
-timer ran. A lost lease stays lost, whatever answer arrives later. A forked child never has one.
+timer ran. A lost lease stays lost, even if a late response arrives. A forked child does not inherit
+leases.
 
 Time can pass between a check and the next action. Only a check of the token where the data is
 written closes that gap.
@@ -32,16 +33,17 @@ def now() -> float:
 
 
 class Lease:
-    """The right to act, as this process sees it. It can be used by any thread."""
+    """The client's view of how long it may use a session, attempt, job or hold. Thread-safe."""
 
-    def __init__(self, what: str, ttl: float, sent: float) -> None:
-        """`sent`: when the first try of the call that created it was sent."""
-        self._what, self._ttl, self._sent = what, ttl, sent
-        self._why: Optional[str] = None
+    def __init__(self, label: str, ttl: float, sent: float) -> None:
+        """`sent` is when the first try of the call that created the lease was sent."""
+        self._label, self._ttl, self._sent = label, ttl, sent
+        self._lost_reason: Optional[str] = None
         self.should_yield: Sequence[str] = ()
         """Locks of the session that a waiter with a higher priority wants."""
         self._pid = os.getpid()
-        # Reentrant: garbage collection of a session checks its lease, in any thread.
+        # The lock is reentrant, because garbage collection can check a session's lease in any
+        # thread.
         self._mutex = threading.RLock()
 
     @property
@@ -54,31 +56,32 @@ class Lease:
         return self._sent + self._ttl * 0.99 - margin - now()
 
     def lost(self) -> Optional[str]:
-        """Why it is lost, or `None` while this process may act."""
-        # Before the mutex is taken: another thread may have held it during the fork.
+        """Returns why the lease is lost, or `None` while this process may act."""
+        # Check for a fork before taking the mutex, which another thread may have held during the
+        # fork.
         if os.getpid() != self._pid:
             return "it belongs to the process that forked this one"
         with self._mutex:
-            if self._why is None and self.left() <= 0:
-                self._why = f"it was not renewed for {now() - self._sent:.1f} s"
-            return self._why
+            if self._lost_reason is None and self.left() <= 0:
+                self._lost_reason = f"it was not renewed for {now() - self._sent:.1f} s"
+            return self._lost_reason
 
     def check(self) -> None:
-        why = self.lost()
-        if why is not None:
-            raise Lost(f"{self._what} is lost: {why}")
+        reason = self.lost()
+        if reason is not None:
+            raise Lost(f"{self._label} is lost: {reason}")
 
     def renewed(self, sent: float, ttl: float) -> None:
-        """Records an answered renewal. After the deadline this has no effect."""
+        """Records a successful renewal. After the deadline this has no effect."""
         if self.lost() is None:
             with self._mutex:
                 if sent > self._sent:
                     self._sent, self._ttl = sent, ttl
 
-    def end(self, why: str) -> None:
+    def end(self, reason: str) -> None:
         if self.lost() is None:
             with self._mutex:
-                self._why = why
+                self._lost_reason = reason
 
     def pause(self) -> float:
         """Seconds until the next renewal: a third of the ttl, so that two more tries fit."""

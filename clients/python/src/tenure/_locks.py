@@ -3,8 +3,8 @@
 An exclusive holder can publish a value, such as its address. Then it is a leader that others find.
 
 A caller that stops waiting leaves the queue, and a lock that it was granted meanwhile is released.
-Each entry of a block has its own grant, so leaving a block never releases what another one has got
-since.
+Each entry of a block has its own grant, so leaving a block never releases a grant that another
+block has acquired since.
 
 A process may still believe that it holds a lock that it has lost: see `_lease.py`. So have the
 token checked where the damage would happen: `client.put("report", text, lock=held)`.
@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from typing import Dict, List, Optional, Type, TypeVar
 
 from ._core import Core, Json, milliseconds, read_payload
-from ._errors import Error, Held, Invalid, Lost, NotFound, Refused, Unavailable, Unknown
+from ._errors import Error, HeldError, Invalid, Lost, NotFound, RefusedError, Unavailable, Unknown
 from ._lease import Lease
 from ._requests import Request
 from ._session import TTL, Holding, SessionBase, abandon, process, reference, start, start_with
@@ -31,23 +31,23 @@ from ._steps import HasCore, Pause, Redirectable, Steps, awaiting, blocking
 
 log = logging.getLogger("tenure")
 
-AGAIN = 0.3
+RETRY_PAUSE = 0.3
 WAITS = ("wait_ms", "forever")
 
 
 class GrantBase(HasCore):
     """A lock that this process holds."""
 
-    def __init__(self, lock: LockBase, session: SessionBase, owner: Json, answer: Json) -> None:
+    def __init__(self, lock: LockBase, session: SessionBase, owner: Json, response: Json) -> None:
         self._core, self._session = lock._core, session
         self._shares_session = lock._session is not None
         self._owner = owner
         self._released = False
         self.name = lock.name
-        self.token = int(answer["token"])
+        self.token = int(response["token"])
         """The fencing token. Every later grant of this lock has a larger one."""
-        self.slots: List[int] = answer["slots"]
-        """The numbers of its permits, from 0."""
+        self.slots: List[int] = response["slots"]
+        """The indexes of the permits held, starting at 0."""
         self._holding = Holding(self.name, self.token)
         session._holdings.add(self._holding)
 
@@ -63,7 +63,7 @@ class GrantBase(HasCore):
 
     @property
     def should_yield(self) -> bool:
-        """Whether a waiter has a higher priority. Then leave the block when you can."""
+        """Whether a waiter has a higher priority. If so, leave the block when you can."""
         return self.name in self._session._lease.should_yield
 
     def check(self) -> None:
@@ -75,7 +75,8 @@ class GrantBase(HasCore):
         self._session.check()
 
     def __del__(self) -> None:
-        # Its session is garbage, too, and ends. After `tenure.lock("a").acquire()` that is at once.
+        # Warns that the lock is released, because its session is garbage collected too. After a
+        # bare `tenure.lock("a").acquire()`, this happens immediately.
         is_whole = hasattr(self, "_holding") and not sys.is_finalizing()
         if is_whole and not (self._shares_session or self.lost):
             log.warning(
@@ -88,9 +89,9 @@ class GrantBase(HasCore):
 
 
 def release(held: GrantBase) -> Steps[None]:
-    """Releases the lock, and the next waiter gets it at once. If no server answers, the background
-    continues. Raises `Lost` or `Fenced` if others may have had the lock before this call. A second
-    release has no effect, so a block may release its lock before its end."""
+    """Releases the lock, and the next waiter gets it at once. If no server responds, retries
+    continue in the background. Raises `Lost` or `Fenced` if others may have had the lock before
+    this call. A second release has no effect, so a block may release its lock before its end."""
     if held._released:
         return
     core, session = held._core, held._session
@@ -106,7 +107,7 @@ def release(held: GrantBase) -> Steps[None]:
     both = [{"lock_release": body}, {"session_end": reference(session)}]
     try:
         yield from core.deliver("/v1/txn:run", {"then": both})
-    except Refused:
+    except RefusedError:
         yield from end_session(session)
         raise
     finally:
@@ -114,25 +115,25 @@ def release(held: GrantBase) -> Steps[None]:
 
 
 def leave(held: GrantBase, failed: bool) -> Steps[None]:
-    """Releases the lock after a block. An exception of the block itself is more important than one
-    of the release."""
+    """Releases the lock after a block. An exception from the block takes precedence over an error
+    from the release."""
     try:
         yield from release(held)
     except (Unavailable, Unknown):
-        pass  # The background continues, and the work of the block is done.
+        pass  # The block's work is done, and the release is retried in the background.
     except Error:
         if not failed:
             raise
 
 
 class Grant(GrantBase):
-    """A lock that is held, as a `with` block gets it."""
+    """A held lock: the value of a `with` statement."""
 
     release = blocking(release)
 
 
 class AsyncGrant(GrantBase):
-    """A lock that is held, as an `async with` block gets it."""
+    """A held lock: the value of an `async with` statement."""
 
     release = awaiting(release)
 
@@ -141,23 +142,23 @@ H = TypeVar("H", bound=GrantBase)
 
 
 class Entries:
-    """The grant of each entry of a block. Threads and tasks may share a lock object."""
+    """Tracks the grant of each open `with` block. Threads and tasks may share a lock object."""
 
     def __init__(self) -> None:
         self._held: Dict[object, List[GrantBase]] = {}
 
-    def push(self, who: object, held: GrantBase) -> None:
-        self._held.setdefault(who, []).append(held)
+    def push(self, context: object, held: GrantBase) -> None:
+        self._held.setdefault(context, []).append(held)
 
-    def pop(self, who: object) -> GrantBase:
-        if who not in self._held:
-            # FastAPI can leave the block of a dependency in another thread than it entered it, and
-            # some test frameworks in another task. Then this is the oldest entry.
-            who = next(iter(self._held))
-        mine = self._held[who]
+    def pop(self, context: object) -> GrantBase:
+        if context not in self._held:
+            # FastAPI can exit a dependency's block in a different thread than the one that entered
+            # it, and some test frameworks in a different task. In that case, use the oldest entry.
+            context = next(iter(self._held))
+        mine = self._held[context]
         held = mine.pop()
         if not mine:
-            del self._held[who]
+            del self._held[context]
         return held
 
 
@@ -214,73 +215,74 @@ def acquire(lock: LockBase, kind: Type[H]) -> Steps[H]:
     # each other.
     owner = {"owner_id": f"{process()}/{secrets.token_hex(4)}"}
     if lock._session is not None:
-        answer = yield from _wait(lock, lock._session, owner)
-        return kind(lock, lock._session, owner, answer)
+        response = yield from _wait(lock, lock._session, owner)
+        return kind(lock, lock._session, owner, response)
     at_once = {name: value for name, value in lock._body.items() if name not in WAITS}
 
     def first(session: int) -> Json:
         return {"lock_acquire": {**at_once, **owner, "session": session}}
 
     try:
-        session, answers = yield from start_with(core, SessionBase, lock._ttl, first)
-        return kind(lock, session, owner, answers["lock_acquire"])
-    except Held:
+        session, responses = yield from start_with(core, SessionBase, lock._ttl, first)
+        return kind(lock, session, owner, responses["lock_acquire"])
+    except HeldError:
         if not lock._wait:
             raise
     session = yield from start(core, SessionBase, lock._ttl)
     try:
-        answer = yield from _wait(lock, session, owner)
+        response = yield from _wait(lock, session, owner)
     except BaseException:
         abandon(session)
         raise
-    return kind(lock, session, owner, answer)
+    return kind(lock, session, owner, response)
 
 
 def _wait(lock: LockBase, session: SessionBase, owner: Json) -> Steps[Json]:
     """Acquires the lock under an existing session, and waits for it if necessary."""
     core = lock._core
-    request = (core.waits if lock._wait else core.numbers).request()
+    request = (core.wait_ids if lock._wait else core.change_ids).request()
     body = {**lock._body, **owner, "session": session.id}
     try:
-        answer = yield from core.wait(
+        response = yield from core.wait(
             "/v1/locks:acquire", body, request, lock._wait, session._lease
         )
         # This process may have been frozen until after the end of its lease.
         session.check()
     except BaseException as error:
-        if lock._session is None or isinstance(error, Refused):
+        if lock._session is None or isinstance(error, RefusedError):
             request.done()
         else:
             wait = {"name": lock.name, "session": session.id, "acquire": request.meta, **owner}
             core.background.finish(lambda: _withdraw(core, wait, request, session._lease))
         raise
     request.done()
-    return answer
+    return response
 
 
 def _withdraw(core: Core, wait: Json, request: Request, lease: Lease) -> Steps[None]:
     """Leaves the queue of a lock, or releases the lock if it was granted first."""
     unknown = 0
-    # The acquire may arrive after the first cancel, so it must be unknown twice.
+    # The acquire may reach the server after the first cancel, so only a second "not found" is
+    # final.
     while unknown < 2 and lease.lost() is None:
         try:
-            answer = yield from core.change("/v1/locks:cancel", wait)
+            response = yield from core.change("/v1/locks:cancel", wait)
         except NotFound:
             unknown += 1
         except Error:
             pass
         else:
-            if "granted" in answer:
+            if "granted" in response:
                 body = {name: wait[name] for name in ("name", "session", "owner_id")}
-                body["token"] = answer["granted"]["token"]
-                yield from core.until_answered("/v1/locks:release", body)
+                body["token"] = response["granted"]["token"]
+                yield from core.retry_until_response("/v1/locks:release", body)
             break
-        yield Pause(AGAIN)
+        yield Pause(RETRY_PAUSE)
     request.done()
 
 
 class Lock(LockBase):
-    """A lock for `with` blocks. It can be entered again and again."""
+    """A lock for `with` blocks. It is reusable."""
 
     release = blocking(release_last)
 
@@ -301,7 +303,7 @@ class Lock(LockBase):
 
 
 class AsyncLock(LockBase):
-    """A lock for `async with` blocks. It can be entered again and again."""
+    """A lock for `async with` blocks. It is reusable."""
 
     release = awaiting(release_last)
 
@@ -322,7 +324,7 @@ class AsyncLock(LockBase):
 
 
 def lock_body(shared: bool, permits: Optional[int], of: Optional[int], priority: int) -> Json:
-    """The options of a lock, checked."""
+    """Validates the options of a lock, and returns them as request fields."""
     body: Json = {"priority": priority}
     if permits is not None or of is not None:
         if shared or not permits or not of:
@@ -338,7 +340,7 @@ class Leader:
     """The holder of a lock that `leader` has taken."""
 
     value: bytes
-    """What it publishes, such as its address."""
+    """The value that the leader publishes, such as its address."""
     token: int
 
     @property
@@ -349,8 +351,8 @@ class Leader:
 def get_leader(on: HasCore, name: str) -> Steps[Optional[Leader]]:
     """Returns the current leader, or `None`."""
     body = {"name": name, "waiters_limit": 1, "events_limit": 0}
-    answer = yield from on._core.ask("/v1/locks:get", body)
-    for holder in answer["lock"]["holders"]:
-        if holder["depth"]:  # 0: its session has ended, and a delay keeps the lock from others.
+    response = yield from on._core.read("/v1/locks:get", body)
+    for holder in response["lock"]["holders"]:
+        if holder["depth"]:  # 0 means that the session has ended, but the lock's delay has not.
             return Leader(read_payload(holder, "value"), int(holder["token"]))
     return None

@@ -38,7 +38,7 @@ class Incomplete(Exception):
 class BodyCopy:
     """The part of a request body that was read so far."""
 
-    # The route of a request is not known yet, so these cover all routes.
+    # The route is not known yet when copying starts, so these settings cover all routes.
     limit = MAX_BODY
     has_custom_keys = False
 
@@ -217,7 +217,8 @@ class AsgiMiddleware:
 
 
 async def serve_asgi(app: Any, owner: object, scope: Message, receive: Any, send: Any) -> None:
-    # Under trio, asyncio has no loop, and routes without the decorator must still work.
+    # Skip requests under trio, where asyncio has no loop: routes without the decorator must still
+    # work.
     if _passes(scope, scope.get("method")) or asyncio._get_running_loop() is None:
         await app(scope, receive, send)
     else:
@@ -236,8 +237,8 @@ class AsgiExchange(Exchange):
         self.may_commit_late = True
         """The application may commit after it has sent the response."""
         self.admission: Optional[Future[Optional[Response]]] = None
-        """For a handler that only runs after its response has started: the result is a response
-        to send instead."""
+        """Set for a handler that runs only after its response has started. The future's result is a
+        response to send instead, if any."""
         self._receive, self._send = receive, send
         names = (bytes(name).decode("latin-1") for name, _ in scope.get("headers", ()))
         self._copy = BodyCopy(any(name.lower() in KEY_HEADERS for name in names))
@@ -285,7 +286,7 @@ class AsgiExchange(Exchange):
     async def _fetch(self, is_needed: Callable[[], bool]) -> None:
         async with self._receiving:
             if not is_needed():
-                return  # Another task was faster.
+                return  # Another task has already received the message.
             message = await self._receive()
             self._received.append(message)
             if message["type"] == "http.request":
@@ -349,7 +350,8 @@ class AsgiExchange(Exchange):
 
     async def _forward(self, message: Message) -> None:
         if self._abandoned and self.attempt and not self.is_worth_finishing(self._abandoned):
-            # The application may end its stream early now, so that is not the whole response.
+            # The application may now end its stream early, so the recording is not the whole
+            # response.
             await self.finish_async(False)
             self._may_disconnect.set()
         try:

@@ -22,7 +22,7 @@ from ._errors import (
     InFlight,
     Invalid,
     NotRetained,
-    Refused,
+    RefusedError,
     Unavailable,
     Unknown,
     may_have_happened,
@@ -54,7 +54,7 @@ class Once:
     ) -> None:
         self._result, self._missing = result, missing
         self.ran = ran
-        """This call did the work."""
+        """True if this call ran the work."""
         self.unconfirmed = unconfirmed
         """With `on_death="skip"`: the process that began the work died, so it may not be done.
         The result is then `None`."""
@@ -81,15 +81,16 @@ class Once:
 
 
 class Attempt:
-    """The right to do the work of a key now."""
+    """One execution of the work for a key."""
 
     def __init__(self, core: Core, body: Json, granted: Json, sent: float) -> None:
         self.effect_key: str = granted["effect_key"]
-        """Send this to other systems with the work. It is the same for each attempt."""
+        """Send this key to other systems as their idempotency key. It is the same for each
+        attempt."""
         self.number: int = granted["attempt_no"]
-        """1 for the first."""
+        """1 for the first attempt."""
         self.token = int(granted["attempt"])
-        """Larger for each later attempt."""
+        """The fencing token, larger than that of every earlier attempt."""
         self._core, self._name = core, _name(body, granted)
         ttl = int(granted["attempt_ttl_ms"]) / 1000
         self._lease = Lease(f"attempt {self.number} of `{body['key']}`", ttl, sent)
@@ -114,44 +115,51 @@ def begin(core: Core, body: Json) -> Steps[Union[Attempt, Json]]:
     """Returns an attempt, or the `replay` of work that is done. Raises `InFlight` if another caller
     is doing it."""
     core = core.active
-    sent, request = now(), core.numbers.request()
+    sent, request = now(), core.change_ids.request()
     try:
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
-    except (Refused, Unavailable):
+    except (RefusedError, Unavailable):
         request.done()
         raise
     except BaseException:
-        core.background.finish(lambda: _take_back(core, body, request))
+        core.background.finish(lambda: _undo_begin(core, body, request))
         raise
     request.done()
     if "granted" in begun:
         return Attempt(core, body, begun["granted"], sent)
     if "in_flight" in begun:
         after = begun["in_flight"]["retry_after_ms"]
-        why = f"another caller is working on `{body['key']}`"
-        problem = {"code": "IN_FLIGHT", "detail": why, "retryable": True, "retry_after_ms": after}
+        reason = f"another caller is working on `{body['key']}`"
+        problem = {
+            "code": "IN_FLIGHT",
+            "detail": reason,
+            "retryable": True,
+            "retry_after_ms": after,
+        }
         raise refused(problem)
     return begun["replay"]  # type: ignore[no-any-return]
 
 
-def _take_back(core: Core, body: Json, request: Request) -> Steps[None]:
-    """Ends an attempt that may have been granted although no response came: nothing was done. If this
-    fails, the attempt expires, and `on_death` decides."""
+def _undo_begin(core: Core, body: Json, request: Request) -> Steps[None]:
+    """Ends an attempt that may have been granted although no response came: nothing was done. If
+    this fails, the attempt expires, and `on_death` decides."""
     with contextlib.suppress(Error):
         begun = yield from core.wait("/v1/idempotency:begin", body, request, 0)
         if "granted" in begun:
             attempt = _name(body, begun["granted"])
-            yield from core.until_answered("/v1/idempotency:fail", {**attempt, "nothing_ran": True})
+            yield from core.retry_until_response(
+                "/v1/idempotency:fail", {**attempt, "nothing_ran": True}
+            )
     request.done()
 
 
-def end(attempt: Attempt, call: str, outcome: Json, patience: float = 0) -> Steps[None]:
-    """Reports the outcome of an attempt. If no server answers, the background continues: until
-    another attempt begins, this one can still report."""
-    # No heartbeat may follow: it would revive an attempt that has failed.
+def end(attempt: Attempt, call: str, outcome: Json, retry_for: float = 0) -> Steps[None]:
+    """Reports the outcome of an attempt. If no server responds, retries continue in the background:
+    the report is accepted until another attempt starts."""
+    # Stop the heartbeats first: a late one would revive an attempt that has failed.
     attempt._lease.end("it has ended")
     body = {**attempt._name, **outcome}
-    yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, patience)
+    yield from attempt._core.deliver(f"/v1/idempotency:{call}", body, retry_for)
 
 
 def once(
@@ -223,14 +231,16 @@ def once(
         with contextlib.suppress(Error):
             yield from end(attempt, "fail", {"retryable" if is_failure else "unknown": True})
         raise
-    # The work is done, so this is stored even if its result cannot be.
-    stored, why = encode(result)
-    if why is not None:
-        log.warning("`%s` is done, but later callers will not get its result: %s", body["key"], why)
+    # The work is done, so record its completion even if the result cannot be stored.
+    stored, reason = encode(result)
+    if reason is not None:
+        log.warning(
+            "`%s` is done, but later callers will not get its result: %s", body["key"], reason
+        )
     try:
         # Until the lease expires, no other attempt can begin.
-        patience = attempt._lease.left()
-        yield from end(attempt, "complete", {"result": stored}, patience)
+        retry_for = attempt._lease.left()
+        yield from end(attempt, "complete", {"result": stored}, retry_for)
     except Unavailable as error:
         raise Unknown(f"`{body['key']}` is done, but this is not stored yet: {error}") from error
-    return Once(result if why else decode(stored), ran=True)
+    return Once(result if reason else decode(stored), ran=True)

@@ -24,7 +24,7 @@ import traceback
 from typing import Any, Callable, Dict, List, Optional, Set, Tuple, Union
 
 from ._core import PAUSE_MIN, Core, Json, milliseconds, named, payload, read_payload
-from ._errors import Error, Invalid, Lost, Refused, TooMuch, Unavailable, Unknown
+from ._errors import Error, Invalid, Lost, RefusedError, TooMuch, Unavailable, Unknown
 from ._keys import Id, id_text
 from ._lease import Lease, now
 from ._session import process
@@ -35,13 +35,13 @@ log = logging.getLogger("tenure")
 # How long one call waits for a job.
 RECEIVE_WAIT = 10.0
 PAUSE_MAX = 1.0
-AGAIN = 0.3
+RETRY_PAUSE = 0.3
 GRACE = 30.0
 # How long a worker that is stopped waits for its open receive calls, or a tenth of the client's
 # timeout if that is longer. A job that is delivered later stays leased for its visibility.
-STOP_PATIENCE = 0.5
-# How long handlers in threads may still report after the grace.
-REPORT_PATIENCE = 0.5
+STOP_TIMEOUT = 0.5
+# How long handler threads may still report their outcome after the grace period.
+REPORT_TIMEOUT = 0.5
 
 _ACK = "/v1/queues:ack"
 
@@ -75,8 +75,8 @@ def enqueue(
     dedup_key = None if key is None else id_text(key)
     given = {"dedup_key": dedup_key, "group": group, "max_attempts": max_attempts}
     job.update({name: value for name, value in given.items() if value is not None})
-    answer = yield from on._core.change("/v1/queues:enqueue", {"queue": queue, "jobs": [job]})
-    return str(answer["jobs"][0]["id"])
+    response = yield from on._core.change("/v1/queues:enqueue", {"queue": queue, "jobs": [job]})
+    return str(response["jobs"][0]["id"])
 
 
 class Retry(Exception):
@@ -84,8 +84,8 @@ class Retry(Exception):
 
     def __init__(self, reason: str = "", delay: Optional[float] = None) -> None:
         super().__init__(reason)
-        # An invalid delay fails the job here. Later it would end the worker. A negative one is
-        # ignored, because it can come from a time that has passed.
+        # Validate the delay here, so that an invalid one fails the job and not the worker. A
+        # negative delay is ignored, because it can be computed from a time that has passed.
         self._delay_ms = None if delay is None or delay < 0 else milliseconds(delay, "delay")
 
 
@@ -99,11 +99,11 @@ class Job:
     def __init__(self, core: Core, job: Json, began: float) -> None:
         self.id: str = job["id"]
         self.token = int(job["token"])
-        """Larger for each delivery. Have it checked where the job writes."""
+        """The fencing token, larger for each delivery. Have it checked where the job writes."""
         self.queue: str = job["queue"]
         self.body = read_payload(job, "payload")
         self.attempt: int = job["attempt"]
-        """1 for the first."""
+        """1 for the first attempt."""
         self.max_attempts: int = job["max_attempts"]
         self.headers: Dict[str, str] = job["headers"]
         self.last_error: str = job["last_error"]
@@ -113,7 +113,7 @@ class Job:
         self._stop: Callable[[], None] = lambda: None
         self._exits = False
         """The handler has called `sys.exit`."""
-        self._is_left = False
+        self._is_abandoned = False
         """The worker has stopped, and no longer waits for the handler."""
         receipt = {"id": self.id, "token": self.token}
         core.background.spawn(self._keep(core, receipt))
@@ -179,7 +179,7 @@ class WorkerBase(HasCore):
         """The outcomes that no server has received yet."""
         self._stopping = False
         self._quiet_since = 0.0
-        """When the worker was stopped, or when it last had something new to report."""
+        """When the worker was stopped, or last had a new outcome to report."""
         self._checking_connection = threading.Lock()
 
     def stop(self) -> None:
@@ -191,18 +191,19 @@ class WorkerBase(HasCore):
             self._core.background.spawn(self._leave(receiver))
 
     def _leave(self, receiver: str) -> Steps[None]:
-        """Ends an open receive call. The call may still be on its way, so this is repeated until
-        the call has ended."""
+        """Cancels an open receive call. That call may not have reached the server yet, so the
+        cancellation is repeated until the call has ended."""
         while receiver in self._waiting:
             with contextlib.suppress(Error):
-                yield from self._core.ask("/v1/queues:leave", {"receiver": receiver})
-            yield Pause(AGAIN)
+                yield from self._core.read("/v1/queues:leave", {"receiver": receiver})
+            yield Pause(RETRY_PAUSE)
 
     def _loop(self) -> Steps[None]:
         receiver, pause = secrets.token_hex(8), PAUSE_MIN
         self._core.background.spawn(self._check_connection())
         while True:
-            # In this order, because `stop` first sets `_stopping` and then reads `_waiting`.
+            # Register before reading `_stopping`, because `stop` sets `_stopping` before it reads
+            # `_waiting`.
             self._waiting.add(receiver)
             try:
                 if self._stopping:
@@ -218,15 +219,16 @@ class WorkerBase(HasCore):
             pause = PAUSE_MIN
             for job in jobs:
                 try:
-                    yield from self._attend(job)
+                    yield from self._process(job)
                 finally:
                     job._lease.end("this worker is done with it")
 
     def _check_connection(self) -> Steps[None]:
         """Logs the beginning and the end of an outage, if there is one. No job waits for this.
 
-        A receive call cannot show either in time, because a healthy server is silent too while it
-        has no job. It may also fail because of a single member, or of a proxy that ends long calls.
+        A receive call cannot detect an outage in time, because a healthy server is also silent
+        while it has no job. The call may also fail because of a single member, or a proxy that ends
+        long calls.
         """
         if not self._checking_connection.acquire(blocking=False):
             return
@@ -237,18 +239,19 @@ class WorkerBase(HasCore):
             message = "the worker of `%s` cannot reach a server, and keeps trying: %s"
             log.warning(message, self._queue, error)
             while (yield from self._probe()):
-                yield Pause(AGAIN)
+                yield Pause(RETRY_PAUSE)
             if not self._stopping:
-                # A log that shows the outage must show its end, so the level is the same.
+                # Log the recovery at the same level as the outage, so that both are visible.
                 log.warning("the worker of `%s` is connected again", self._queue)
         finally:
             self._checking_connection.release()
 
     def _probe(self) -> Steps[Optional[Unavailable]]:
-        """Returns why no server answers, unless one does or the worker has stopped."""
+        """Returns the error if no server responds, or `None` if one does or the worker has
+        stopped."""
         try:
-            with contextlib.suppress(Refused):
-                yield from self._core.ask("/v1/queues:get", {"name": self._queue}, retry=False)
+            with contextlib.suppress(RefusedError):
+                yield from self._core.read("/v1/queues:get", {"name": self._queue}, retry=False)
         except Unavailable as error:
             named(error, "worker")
             return None if self._stopping else error
@@ -258,23 +261,24 @@ class WorkerBase(HasCore):
         core, sent = self._core, now()
         # Without a request id, the wait ends with its connection, and a dead client gets no job.
         body = {**self._body, "receiver": receiver, "wait_ms": int(RECEIVE_WAIT * 1000)}
-        patience = RECEIVE_WAIT + core.timeout
-        answer = yield from core.ask("/v1/queues:receive", body, patience, patience, retry=False)
-        began = sent + int(answer["waited_ms"]) / 1000
-        return [Job(core, job, began) for job in answer["jobs"]]
+        timeout = RECEIVE_WAIT + core.timeout
+        response = yield from core.read("/v1/queues:receive", body, timeout, timeout, retry=False)
+        began = sent + int(response["waited_ms"]) / 1000
+        return [Job(core, job, began) for job in response["jobs"]]
 
     def _handle(self, job: Job) -> object:
         """Calls the handler."""
         try:
             return has_run(self._handler(job))
         except SystemExit as error:
-            # This counts as a failed attempt. Otherwise the job would end one worker after another.
+            # Count `sys.exit` as a failed attempt. Otherwise the job would terminate one worker
+            # after another.
             raise RuntimeError(f"the handler has called sys.exit({error.code!r})") from error
 
-    def _attend(self, job: Job) -> Steps[None]:
+    def _process(self, job: Job) -> Steps[None]:
         """Runs the handler, and reports the outcome."""
         receipt: Json = {"id": job.id, "token": job.token}
-        # Returns the job to the queue without counting the attempt.
+        # The call that returns the job to the queue without counting the attempt.
         put_back = ("/v1/queues:release", {**receipt, "stopping": True})
         if self._stopping:
             self._quiet_since = now()
@@ -288,12 +292,13 @@ class WorkerBase(HasCore):
                 yield from self._publish_error(error, job)
                 raise
             finally:
-                # In this order, or `run` could find no handler and no time left for the report.
+                # Update the time first, or `run` could see no running handler and no time left for
+                # the report.
                 self._quiet_since = now()
                 self._running.discard(job)
         except Exception as error:
             is_decision = isinstance(error, (Retry, Reject))
-            if job._is_left and not is_decision:
+            if job._is_abandoned and not is_decision:
                 # The worker has stopped the handler, so the attempt does not count.
                 self._core.deliver_later(*put_back)
                 return
@@ -304,7 +309,7 @@ class WorkerBase(HasCore):
             yield from self._report(job, "/v1/queues:nack", nack)
         except BaseException:
             if job._exits:
-                # This counts as a failed attempt, as in `_handle`.
+                # Count `sys.exit` as a failed attempt, as in `_handle`.
                 nack = {**receipt, "reason": "the handler has called sys.exit"}
                 self._core.deliver_later("/v1/queues:nack", nack)
             else:
@@ -316,8 +321,8 @@ class WorkerBase(HasCore):
 
     def _publish_error(self, error: Exception, job: Job) -> Steps[None]:
         """Logs the error of a handler, and passes it to `on_error`."""
-        if isinstance(error, Lost) and (job._is_left or job.cancelled):
-            return  # The handler was asked to stop, and did.
+        if isinstance(error, Lost) and (job._is_abandoned or job.cancelled):
+            return  # The handler stopped on request, which is not a failure.
         _log_failure(error, job)
         hook = self._on_error
         if hook is not None:
@@ -330,28 +335,29 @@ class WorkerBase(HasCore):
         """Reports the outcome of a job, even after the worker has stopped. The server refuses it if
         another worker has the job: then the token is stale."""
         self._unreported[job] = (path, body)
-        if not job._is_left:
+        if not job._is_abandoned:
             try:
                 yield from self._core.change(path, body, retry=False)
             except Error:
                 self._core.background.spawn(self._check_connection())
-                # An ack still counts after the lease, unless the job was delivered again.
+                # An ack is still accepted after the lease has ended, unless the job was delivered
+                # again.
                 lease = None if path == _ACK else job._lease
-                yield from self._core.until_answered(path, body, lease)
-        if job._is_left:
+                yield from self._core.retry_until_response(path, body, lease)
+        if job._is_abandoned:
             self._core.deliver_later(path, body)
         self._unreported.pop(job, None)
 
     def _has_time(self, grace: float) -> bool:
-        """Whether `run` still waits for its loops. Only handlers get the grace. Everything else
-        ends soon after `stop`."""
-        patience = grace if self._running else max(STOP_PATIENCE, self._core.timeout / 10)
-        return not self._stopping or now() < self._quiet_since + patience
+        """Whether `run` should keep waiting for its loops. The grace period applies only while
+        handlers run. Everything else ends soon after `stop`."""
+        timeout = grace if self._running else max(STOP_TIMEOUT, self._core.timeout / 10)
+        return not self._stopping or now() < self._quiet_since + timeout
 
     def _report_later(self) -> None:
-        """Leaves the outcomes that no server has received to the background."""
+        """Passes the outcomes that no server has received to the background thread."""
         for path, body in list(self._unreported.values()):
-            report = functools.partial(self._core.until_answered, path, body)
+            report = functools.partial(self._core.retry_until_response, path, body)
             self._core.background.finish(report, self._quiet_since)
 
 
@@ -367,8 +373,8 @@ def _describe(error: Exception) -> str:
         text = f"{type(error).__name__}: {error}"
     except Exception:
         text = type(error).__name__
-    place = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
-    return (text[: 1000 - len(place)] + place).encode(errors="replace").decode()
+    location = "" if isinstance(error, (Retry, Reject)) else _origin(error)[:200]
+    return (text[: 1000 - len(location)] + location).encode(errors="replace").decode()
 
 
 def _origin(error: Exception) -> str:
@@ -412,9 +418,9 @@ class Worker(WorkerBase):
             # moment to report. Otherwise the job is delivered again after its visibility.
             running = list(self._running)
             for job in running:
-                job._is_left = True
+                job._is_abandoned = True
                 job._lease.end("the worker has stopped")
-            end = now() + REPORT_PATIENCE
+            end = now() + REPORT_TIMEOUT
             while running and left and now() < end:
                 left -= ended.acquire(timeout=0.02)
             raise
@@ -458,7 +464,7 @@ class AsyncWorker(WorkerBase):
             result = self._handler(job)
             has_run(await result if inspect.isawaitable(result) else result)
         except SystemExit as error:
-            # Asyncio ends the program then, and `_attend` only sees a cancelled task.
+            # On `SystemExit`, asyncio ends the program, and `_process` only sees a cancelled task.
             job._exits = True
             _log_failure(error, job)
             raise
@@ -484,7 +490,7 @@ class AsyncWorker(WorkerBase):
                 _, left = await asyncio.wait(left, timeout=0.02)
             self._report_later()
             for job in self._running:
-                job._is_left = True
+                job._is_abandoned = True
             for loop in loops:
                 loop.cancel()
             results = await asyncio.gather(*loops, return_exceptions=True)

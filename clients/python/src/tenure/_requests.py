@@ -2,7 +2,7 @@
 
 The service remembers the response to each id. A client numbers its changes in a *series*, and each
 change acknowledges the responses that the client has received, so that the service can forget them.
-A UUID for each change would occupy a place for ten minutes.
+With a UUID for each change, the service would have to keep every response for ten minutes.
 
 A number is never used for two changes, and a response that may still be needed is not acknowledged.
 """
@@ -13,8 +13,9 @@ import secrets
 import threading
 from typing import Any, Dict, Set
 
-# How far the numbers of a series may be ahead of its oldest open one. For changes this is the limit
-# of the service. Waits stay open for hours, and no later response is acknowledged during that time.
+# How far a series may advance past its oldest open request. For changes, this is the server's
+# limit. Waits use shorter series, because they stay open for hours, and no later response can be
+# acknowledged during that time.
 CHANGES_SPAN = 1000
 WAITS_SPAN = 64
 
@@ -32,8 +33,8 @@ class Series:
 class Request:
     """The id of one change, for all its tries. `meta` is the field `request` of the body."""
 
-    def __init__(self, numbers: Numbers, series: Series) -> None:
-        self._numbers, self._series, self._number = numbers, series, series.next
+    def __init__(self, allocator: IdAllocator, series: Series) -> None:
+        self._allocator, self._series, self._number = allocator, series, series.next
         series.next += 1
         series.open.add(self._number)
         seq, oldest = str(self._number), str(series.oldest())
@@ -42,11 +43,11 @@ class Request:
         }
 
     def done(self) -> None:
-        """The change will never be sent again."""
-        self._numbers.done(self._series, self._number)
+        """Closes the id. Call this when the change will never be sent again."""
+        self._allocator.done(self._series, self._number)
 
 
-class Numbers:
+class IdAllocator:
     """Issues the request ids of one process. A forked child creates its own."""
 
     def __init__(self, span: int) -> None:
@@ -56,7 +57,7 @@ class Numbers:
 
     def request(self) -> Request:
         with self._mutex:
-            # A change that stays open does not block the others: a new series begins.
+            # Start a new series, so that a change that stays open does not block later ones.
             if self._series.next - self._series.oldest() >= self._span:
                 self._series = Series()
             return Request(self, self._series)

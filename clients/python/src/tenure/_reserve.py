@@ -1,7 +1,7 @@
 """Reservations: units of a pool, such as seats, that a customer holds until the purchase is final.
 
-A hold that is not confirmed in time goes back to its pool. The background does not extend it,
-because other customers wait for the same units.
+A hold that is not confirmed in time returns to its pool. The client does not extend it
+automatically, because other customers are waiting for the same units.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ import contextlib
 from typing import Type, TypeVar
 
 from ._core import Core, Json, milliseconds
-from ._errors import Error, Fenced, Invalid, Refused, Unavailable, Unknown
+from ._errors import Error, Fenced, Invalid, RefusedError, Unavailable, Unknown
 from ._lease import Lease, now
 from ._requests import Request
 from ._session import process
@@ -25,12 +25,12 @@ def create_pool(on: HasCore, pool: str, capacity: int) -> Steps[None]:
 
 
 class HoldBase(HasCore):
-    def __init__(self, core: Core, answer: Json, began: float) -> None:
+    def __init__(self, core: Core, response: Json, began: float) -> None:
         self._core = core
-        self.pool: str = answer["pool"]
-        self.quantity = int(answer["quantity"])
-        self.id, self.token = int(answer["id"]), int(answer["token"])
-        hold = int(answer["hold_ms"]) / 1000
+        self.pool: str = response["pool"]
+        self.quantity = int(response["quantity"])
+        self.id, self.token = int(response["id"]), int(response["token"])
+        hold = int(response["hold_ms"]) / 1000
         self._lease = Lease(f"hold {self.id} of `{self.pool}`", hold, began)
 
     def check(self) -> None:
@@ -46,8 +46,9 @@ def _name(hold: HoldBase) -> Json:
 
 
 def confirm(hold: HoldBase) -> Steps[None]:
-    """Makes the reservation final. Raises `Fenced` if the hold has expired. If no server answers,
-    the units stay reserved until then, and you can call this again: they may be paid for by now."""
+    """Makes the reservation final. Raises `Fenced` if the hold has expired. If no server responds,
+    the units stay reserved until the hold expires, and you can call this again: they may be paid
+    for by now."""
     hold._lease.end("it is confirmed, or the program has tried to confirm it")
     yield from hold._core.change("/v1/reservations:confirm", _name(hold))
 
@@ -61,7 +62,7 @@ def cancel(hold: HoldBase) -> Steps[None]:
 
 
 def leave(hold: HoldBase) -> Steps[None]:
-    """Ends the hold after a block. The block has not failed if no server answers now."""
+    """Ends the hold after a `with` block. An unreachable server does not fail the block."""
     with contextlib.suppress(Unavailable, Unknown):
         yield from cancel(hold)
 
@@ -104,29 +105,29 @@ def reserve(
     body["owner_id"] = process()
     if wait:
         body["wait_ms"] = milliseconds(wait, "wait")
-    request = (core.waits if wait else core.numbers).request()
+    request = (core.wait_ids if wait else core.change_ids).request()
     sent = now()
     try:
-        answer = yield from core.wait("/v1/reservations:reserve", body, request, wait)
-    except Refused:
+        response = yield from core.wait("/v1/reservations:reserve", body, request, wait)
+    except RefusedError:
         request.done()
         raise
     except BaseException:
         core.background.finish(lambda: _withdraw(core, body, request))
         raise
     request.done()
-    return kind(core, answer, sent + int(answer["waited_ms"]) / 1000)
+    return kind(core, response, sent + int(response["waited_ms"]) / 1000)
 
 
 def _withdraw(core: Core, body: Json, request: Request) -> Steps[None]:
     """Stops waiting, or cancels the reservation if it was granted first."""
     try:
         leaving = {"pool": body["pool"], "reserve": request.meta}
-        answer = yield from core.change("/v1/reservations:give-up", leaving)
-        if answer["waiters"] == "0":
+        response = yield from core.change("/v1/reservations:give-up", leaving)
+        if response["waiters"] == "0":
             held = yield from core.wait("/v1/reservations:reserve", body, request, 0)
             name = {"pool": body["pool"], "id": held["id"], "token": held["token"]}
-            yield from core.until_answered("/v1/reservations:cancel", name)
+            yield from core.retry_until_response("/v1/reservations:cancel", name)
     except Error:
-        pass  # Then the hold expires.
+        pass  # The hold will expire by itself.
     request.done()

@@ -17,7 +17,7 @@ from http import HTTPStatus
 from typing import List, Optional, Tuple
 
 from ._core import Json, read_payload
-from ._errors import Error, InFlight, Mismatch, NeedsReconcile, NotRetained, Refused
+from ._errors import Error, InFlight, Mismatch, NeedsReconcile, NotRetained, RefusedError
 
 log = logging.getLogger("tenure")
 
@@ -53,7 +53,7 @@ class Response:
 
 
 def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, Response]:
-    """Returns a stored response as the middleware gets it, and as the client gets it."""
+    """Returns two forms of a stored response: one for the middleware, and one for the client."""
     result = stored["result"]
     headers = [(one["name"], one["value"]) for one in result["headers"]]
     headers.append(("idempotent-replayed", "true"))
@@ -68,8 +68,10 @@ def replay(stored: Json, origin: str, accept_encoding: str) -> Tuple[Response, R
     is_accepted = _accepts(accept_encoding, encoding)
     body = _decompress(encoding, response.body)
     if body is None:
-        why = f"the request has run, but its response is stored as {encoding}: accept this encoding"
-        response = response if is_accepted else problem(409, "result-not-retained", "ask", why)
+        detail = (
+            f"the request has run, but its response is stored as {encoding}: accept this encoding"
+        )
+        response = response if is_accepted else problem(409, "result-not-retained", "ask", detail)
         return response, response
     plain = Response(response.status, response.without("content-encoding"), body)
     return plain, response if is_accepted else plain
@@ -114,51 +116,54 @@ def _decompress(encoding: str, body: bytes) -> Optional[bytes]:
 
 
 def superseded(head: Response) -> Response:
-    """Replaces a response that has already passed the middleware, so it keeps the CORS headers."""
-    why = "another attempt took over while this one was running: retry to get its response"
+    """Returns the 409 for an attempt that another one has replaced. `head` has already passed the
+    middleware, so its CORS headers are kept."""
+    detail = "another attempt took over while this one was running: retry to get its response"
     cors = [header for header in head.headers if _is_cors(header[0]) or header[0].lower() == "vary"]
-    return restore(problem(409, "superseded", "same-key", why, 1), Response(409, cors))
+    return restore(problem(409, "superseded", "same-key", detail, 1), Response(409, cors))
 
 
 def refusal(error: Error) -> Response:
     """The response to a request whose attempt could not begin."""
     if isinstance(error, InFlight):
-        why = "a request with this key is still running: retry later"
-        return problem(409, "in-flight", "same-key", why, error.retry_after)
+        detail = "a request with this key is still running: retry later"
+        return problem(409, "in-flight", "same-key", detail, error.retry_after)
     if isinstance(error, Mismatch):
-        why = (
+        detail = (
             "the key was first used for another request. Use a new key for a new request. If this "
             "is a retry, something in it has changed: with a new key, the work may be done twice"
         )
-        return problem(422, "mismatch", "ask", why)
+        return problem(422, "mismatch", "ask", detail)
     if isinstance(error, NeedsReconcile):
-        why = (
+        detail = (
             "an earlier request with this key may have done its work: "
             "someone has to check this, and decide"
         )
-        return problem(409, "needs-reconcile", "ask", why)
+        return problem(409, "needs-reconcile", "ask", detail)
     if isinstance(error, NotRetained):
-        why = "the request has run, but its response is no longer stored: read what it has changed"
-        return problem(409, "result-not-retained", "ask", why)
-    if isinstance(error, Refused) and error.code == "INVALID":
+        detail = (
+            "the request has run, but its response is no longer stored: read what it has changed"
+        )
+        return problem(409, "result-not-retained", "ask", detail)
+    if isinstance(error, RefusedError) and error.code == "INVALID":
         return problem(400, "key-malformed", "new-key", str(error))
-    # The client must not see the addresses and names of this network.
+    # Only log the error, because it contains internal addresses and names.
     log.warning("a request is refused because its key cannot be checked: %s", error)
-    # An earlier try may have done its work.
-    why = "the service that stores the keys is unavailable, so this try did nothing"
-    after = error.retry_after if isinstance(error, Refused) else 1
-    return problem(503, "unavailable", "same-key", why, after)
+    # The message covers only this try: an earlier try may have done the work.
+    detail = "the service that stores the keys is unavailable, so this try did nothing"
+    after = error.retry_after if isinstance(error, RefusedError) else 1
+    return problem(503, "unavailable", "same-key", detail, after)
 
 
 def problem(
-    status: int, kind: str, retry: str, why: str, after: Optional[float] = None
+    status: int, kind: str, retry: str, detail: str, after: Optional[float] = None
 ) -> Response:
-    """An error as in RFC 9457. `retry` says what the client should do."""
+    """Returns an RFC 9457 problem response. `retry` specifies what the client should do."""
     body = {
         "type": f"urn:tenure:idempotency:{kind}",
         "title": HTTPStatus(status).phrase,
         "status": status,
-        "detail": why,
+        "detail": detail,
     }
     headers = [("content-type", "application/problem+json"), ("idempotency-retry", retry)]
     if after is not None:

@@ -14,13 +14,13 @@ from typing import Any, Dict, List, Optional, Tuple
 
 from ._core import Json, payload, read_payload
 
-# The service stores no larger one.
+# The size of the largest result that the server stores.
 RESULT_BYTES_MAX = 256 << 10
 JSON, BYTES = "application/json", "application/octet-stream"
 
 
 def encode(value: object) -> Tuple[Json, Optional[str]]:
-    """Returns a result for the API, and the reason if it cannot contain the value."""
+    """Encodes a result for the API. If the value cannot be stored, also returns the reason."""
     try:
         body, content_type = _serialize(value)
     except Exception as error:
@@ -39,7 +39,7 @@ def decode(result: Json) -> Any:
     if content_type == BYTES:
         return body
     if content_type == JSON:
-        # An operator may have stored anything.
+        # The body may be invalid JSON, because an operator can store any result.
         with contextlib.suppress(ValueError):
             return json.loads(body) if body else None
     try:
@@ -52,7 +52,7 @@ def _serialize(value: object) -> Tuple[bytes, Optional[str]]:
     if isinstance(value, (bytes, bytearray, memoryview)):
         return bytes(value), BYTES
     if isinstance(value, str):
-        # Only the escapes of JSON can hold lone surrogates.
+        # A string with lone surrogates cannot be encoded as UTF-8, so it is stored as JSON.
         with contextlib.suppress(UnicodeEncodeError):
             return value.encode(), None
     if value is None:

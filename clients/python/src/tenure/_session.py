@@ -1,7 +1,7 @@
-"""Sessions: they show that a process is alive, and what they hold is free when they end.
+"""Sessions prove that a process is alive. When a session ends, everything it holds is released.
 
-The background renews a session until it is ended or lost. Its `Lease` decides that by the clock of
-this machine. A lost session is never renewed: create a new one.
+A session is renewed in the background until it is ended or lost. Its `Lease` detects a loss with
+the local clock. A lost session is never renewed: create a new one.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from typing import Callable, Optional, Set, Tuple, Type, TypeVar
 
 from ._core import Core, Json, milliseconds
-from ._errors import Error, Refused, SessionExpired, Unavailable, Unknown
+from ._errors import Error, RefusedError, SessionExpired, Unavailable, Unknown
 from ._lease import Lease, now
 from ._steps import HasCore, Steps, awaiting, blocking
 
@@ -33,18 +33,18 @@ class Holding:
 
 
 class SessionBase(HasCore):
-    """A session without its calls."""
+    """The state that `Session` and `AsyncSession` share."""
 
     def __init__(self, core: Core, id: int, token: int, lease: Lease) -> None:
         self._core, self._lease = core, lease
         self._holdings: Set[Holding] = set()
         self.id = id
         self.token = token
-        """Distinguishes it from earlier and later sessions with the same id."""
+        """Distinguishes this session from earlier and later sessions with the same id."""
 
     @property
     def ttl(self) -> float:
-        """How long it outlives its last renewal, as granted by the service."""
+        """How long the session outlives its last renewal, as granted by the server."""
         return self._lease.ttl
 
     @property
@@ -57,7 +57,7 @@ class SessionBase(HasCore):
         self._lease.check()
 
     def __del__(self) -> None:
-        # Nothing else can end it any more, and it must not be renewed forever.
+        # End a session that is garbage collected, or it would be renewed forever.
         if hasattr(self, "_lease"):
             abandon(self)
 
@@ -69,7 +69,7 @@ S = TypeVar("S", bound=SessionBase)
 
 
 def process() -> str:
-    """Names this process, for people."""
+    """Returns a human-readable name for this process."""
     return f"{socket.gethostname()}/{os.getpid()}"
 
 
@@ -96,24 +96,24 @@ def start_with(
     # The ttl counts from the first try, even if a later one gets the response.
     sent = now()
     try:
-        answer = yield from core.change("/v1/txn:run", {"then": operations})
-    except (Refused, Unavailable):
+        response = yield from core.change("/v1/txn:run", {"then": operations})
+    except (RefusedError, Unavailable):
         raise
     except BaseException:
         core.deliver_later("/v1/sessions:end", {"id": id})
         raise
-    created, *others = answer["answers"]
+    created, *others = response["answers"]
     token = int(created["session_create"]["token"])
     lease = Lease(f"session {id}", int(created["session_create"]["ttl_ms"]) / 1000, sent)
     session = kind(core, id, token, lease)
 
-    def renewed(answer: Json) -> int:
-        [renewal] = answer["renewals"]
+    def renewed(response: Json) -> int:
+        [renewal] = response["renewals"]
         lease.should_yield = renewal["should_yield"]
         return int(renewal["ttl_ms"])
 
     renewal = {"sessions": [{"id": id, "token": token}]}
-    # The background must not refer to the session: that ends when the program drops it.
+    # The renewal task must not refer to the session, which ends when it is garbage collected.
     check = functools.partial(_check_holdings, core, id, lease, session._holdings)
     core.background.renew(lease, core.keep(lease, "/v1/sessions:renew", renewal, renewed, check))
     session.check()
@@ -127,11 +127,11 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -
         return
     try:
         body = {"id": id, "owned": True}
-        session = (yield from core.ask("/v1/sessions:get", body, short, short))["session"]
+        session = (yield from core.read("/v1/sessions:get", body, short, short))["session"]
     except Error:
         return
     if len(session["owned"]) < int(session["owned_count"]):
-        return  # The list is not complete.
+        return  # The server has truncated the list.
     held = {(one["name"], int(one["token"])) for one in session["owned"] if one["kind"] == "LOCK"}
     for one in before:
         if (one.name, one.token) not in held:
@@ -139,8 +139,8 @@ def _check_holdings(core: Core, id: int, lease: Lease, holdings: Set[Holding]) -
 
 
 def end(session: SessionBase) -> Steps[None]:
-    """Ends the session: what it holds is free at once, and goes to the next waiters. If no server
-    answers, the background continues."""
+    """Ends the session. Everything it holds is released at once, and granted to the next waiters.
+    If no server responds, retries continue in the background."""
     if not session.lost:
         session._lease.end("this process has ended it")
         with contextlib.suppress(SessionExpired):
@@ -155,7 +155,7 @@ def abandon(session: SessionBase) -> None:
 
 
 def leave(session: SessionBase) -> Steps[None]:
-    """Ends the session after a block. The block has not failed if no server answers now."""
+    """Ends the session after a `with` block. An unreachable server does not fail the block."""
     with contextlib.suppress(Unavailable, Unknown):
         yield from end(session)
 

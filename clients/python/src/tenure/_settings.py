@@ -30,7 +30,7 @@ T = TypeVar("T")
 
 MAGIC = b"tenure-config 1\n"
 POLL_WAIT = 10.0
-START_PATIENCE = 2.0
+START_TIMEOUT = 2.0
 
 
 class Settings(Generic[T]):
@@ -62,11 +62,11 @@ class Settings(Generic[T]):
         """Follows the changes in the background of this process."""
         self._core.background.spawn(_follow(weakref.ref(self), self._core))
 
-    def _take(self, version: int, content: bytes, revision: Optional[int] = None) -> bool:
+    def _apply(self, version: int, content: bytes, revision: Optional[int] = None) -> bool:
         """Uses a new content if it can be parsed. Returns whether the value has changed.
 
-        A content of the service has a revision. It is stored before it is used: so after a restart,
-        the program never has older settings than before.
+        Content from the server has a revision. It is written to the file before it is used, so a
+        restarted program never has older settings than before.
         """
         if version == self.version:
             return False
@@ -117,10 +117,10 @@ def settings(
         parse = cast("Callable[[str], T]", str if isinstance(default, str) else json.loads)
     found = Settings(on._core, key, default, parse, file, on_change)
     try:
-        yield from _refresh(found, START_PATIENCE)
+        yield from _refresh(found, START_TIMEOUT)
     except Error as error:
         version, content = _load(file, key)
-        is_kept = version > 0 and found._take(version, content)
+        is_kept = version > 0 and found._apply(version, content)
         if not is_kept and not isinstance(error, NotFound):
             log.warning(
                 "settings %s: no server can be reached, and no valid file exists, so the default is"
@@ -136,43 +136,43 @@ def _refresh(settings: Settings[Any], timeout: Optional[float] = None) -> Steps[
     """Reads the settings for this machine. Raises `NotFound` if they do not exist."""
     body = {"key": settings.key, "instance": socket.gethostname()}
     try:
-        answer = yield from settings._core.ask("/v1/configs:get", body, timeout)
+        response = yield from settings._core.read("/v1/configs:get", body, timeout)
     except NotFound:
         settings.stale = settings.version > 0
         raise
-    given = answer["version"]
+    given = response["version"]
     settings.stale = False
     content = read_payload(given, "content")
-    settings._take(int(given["version"]), content, int(given["revision"]))
+    settings._apply(int(given["version"]), content, int(given["revision"]))
 
 
 def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Steps[None]:
     """Waits for changes, as long as the program refers to the settings."""
-    place, pause = "", PAUSE_MIN
+    cursor, pause = "", PAUSE_MIN
     while True:
         settings = reference()
         if settings is None:
             return
-        body: Json = {"kind": "config", "name": settings.key, "resume": place}
+        body: Json = {"kind": "config", "name": settings.key, "resume": cursor}
         body["wait_ms"] = int(POLL_WAIT * 1000)
         try:
-            if not place:
-                # This returns at once, with the place to begin: later changes cannot be missed.
-                place = (yield from core.ask("/v1/watch:poll", body))["resume"]
+            if not cursor:
+                # Returns at once, with a resume token, so that no later change is missed.
+                cursor = (yield from core.read("/v1/watch:poll", body))["resume"]
                 with contextlib.suppress(NotFound):
                     yield from _refresh(settings)
             del settings
-            patience = POLL_WAIT + core.timeout
-            answer = yield from core.ask(
-                "/v1/watch:poll", {**body, "resume": place}, patience, patience
+            timeout = POLL_WAIT + core.timeout
+            response = yield from core.read(
+                "/v1/watch:poll", {**body, "resume": cursor}, timeout, timeout
             )
             settings = reference()
-            if answer["events"] and settings is not None:
+            if response["events"] and settings is not None:
                 with contextlib.suppress(NotFound):
                     yield from _refresh(settings)
-            place, pause = answer["resume"], PAUSE_MIN
+            cursor, pause = response["resume"], PAUSE_MIN
         except Error:
-            settings, place = reference(), ""
+            settings, cursor = reference(), ""
             if settings is not None:
                 settings.stale = True
             del settings
@@ -181,7 +181,7 @@ def _follow(reference: weakref.ref[Settings[Any]], core: Core) -> Steps[None]:
 
 
 def _store(file: Union[str, os.PathLike[str]], fields: bytes) -> None:
-    """Replaces the file as a whole. The Rust client reads and writes the same format."""
+    """Replaces the file atomically. The Rust client reads and writes the same format."""
     text = MAGIC + fields
     path = os.path.realpath(file)
     handle, beside = tempfile.mkstemp(
@@ -200,14 +200,14 @@ def _store(file: Union[str, os.PathLike[str]], fields: bytes) -> None:
 
 
 def _copy_permissions(old: str, new: str) -> None:
-    """Keeps the mode and, as far as this process may, the owner of a file that is replaced. A first
+    """Keeps the mode and, as far as this process may, the owner of a file that is replaced. A new
     file stays private, because settings may contain secrets."""
     try:
         before = os.stat(old)
     except FileNotFoundError:
         return
     if hasattr(os, "chown"):
-        # Separately, because a user may be allowed to set the group, but not the owner.
+        # Set group and owner separately, because a user may be allowed to set only the group.
         for owner, group in ((-1, before.st_gid), (before.st_uid, -1)):
             with contextlib.suppress(OSError):
                 os.chown(new, owner, group)

@@ -1,8 +1,8 @@
 """Steps: how the same code serves both `Client` and `AsyncClient`.
 
-All decisions are made in generators that do no I/O. They *yield* a step (an `Ask`, a `Pause` or a
-`Do`), and receive its result. `Core` (`_core.py`) runs the steps, in a thread or on an event loop.
-`blocking` and `awaiting` turn such generators into the methods of the two clients.
+All decisions are made in generators that do no I/O. They *yield* a step (an `ApiRequest`, a `Pause`
+or a `Do`), and receive its result. `Core` (`_core.py`) runs the steps, in a thread or on an event
+loop. `blocking` and `awaiting` turn such generators into the methods of the two clients.
 """
 
 from __future__ import annotations
@@ -37,14 +37,14 @@ T = TypeVar("T")
 
 
 @dataclass
-class Ask:
+class ApiRequest:
     """One try of a call to one member."""
 
     url: str
     body: bytes
     timeout: float
     may_join: bool = False
-    """It may be sent in a batch with other calls."""
+    """Whether the call may be sent in a batch with other calls."""
 
 
 @dataclass
@@ -60,10 +60,10 @@ class Do:
 
 
 @dataclass
-class Answer:
+class ApiResponse:
     status: int
     body: object
-    """Bytes, or what they were parsed to as part of a batch."""
+    """The raw bytes, or the parsed JSON if the call was part of a batch."""
 
     def json(self) -> Optional[Dict[str, Any]]:
         """The body, if it is a JSON object."""
@@ -75,20 +75,21 @@ class Answer:
 
 
 @dataclass
-class NoAnswer:
-    why: str
+class NoResponse:
+    reason: str
     sent: bool
     """The member may have received the request."""
 
 
-Reply = Union[Answer, NoAnswer]
-Step = Union[Ask, Pause, Do]
-# An `Ask` results in a `Reply`, and a `Do` in what the function returns.
+Reply = Union[ApiResponse, NoResponse]
+Step = Union[ApiRequest, Pause, Do]
+# An `ApiRequest` step results in a `Reply`, and a `Do` step in the function's return value.
 Steps = Generator[Step, object, T]
 
 
 def has_run(result: T) -> T:
-    """Returns the result of the user's function, unless that has not run yet."""
+    """Returns the result of the user's function. Raises `Invalid` for a coroutine or a generator,
+    whose code has not run yet."""
     # `inspect.iscoroutine` misses the coroutines of aiohttp, Cython and others.
     if isinstance(result, Coroutine) or inspect.isgenerator(result) or inspect.isasyncgen(result):
         kind = type(result).__name__.replace("_", " ")
@@ -106,7 +107,8 @@ class HasCore:
 
 
 class Redirectable(HasCore):
-    """The same for objects that programs create at import time, before a test has its server."""
+    """A `HasCore` that tests can redirect, for objects that programs create at import time, before
+    a test has started its server."""
 
     @property
     def _core(self) -> Core:
@@ -132,7 +134,7 @@ def blocking(steps: Callable[Concatenate[S, P], Steps[T]]) -> Callable[Concatena
 def awaiting(
     steps: Callable[Concatenate[S, P], Steps[T]],
 ) -> Callable[Concatenate[S, P], Coroutine[Any, Any, T]]:
-    """Returns the same method as a coroutine function."""
+    """Returns a coroutine method that runs the steps on the current event loop."""
 
     async def method(self: S, *args: P.args, **kwargs: P.kwargs) -> T:
         return await self._core.run_async(steps(self, *args, **kwargs), steps.__name__)
@@ -141,7 +143,8 @@ def awaiting(
 
 
 def _described(method: Callable[..., Any], steps: Callable[..., Any]) -> Callable[..., Any]:
-    """Adds the help text of the steps, and the type that the caller gets."""
+    """Copies the docstring and signature of `steps` to `method`, with the return type that the
+    caller sees."""
     functools.update_wrapper(method, steps)
     signature = inspect.signature(steps)
     gives = str(signature.return_annotation)[len("Steps[") : -1]

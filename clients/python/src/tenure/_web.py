@@ -2,7 +2,7 @@
 
 A middleware that users must add would be forgotten, and these frameworks have no hook that runs
 after all commits. So `install` wraps their entry points in `_middleware.py`, as tracing libraries
-do. Two kinds of requests do not pass there:
+do. Two kinds of requests bypass those wrappers:
 
 - Django imports the views during its first request, when it is too late to wrap anything for that
   request. Its test clients have their own entry points. `DjangoExchange` handles both.
@@ -136,7 +136,7 @@ class Adapter:
     """One request of a framework."""
 
     request: Any
-    """For the functions of the user."""
+    """The request object that is passed to the user's `key` and `caller` functions."""
     context: Dict[str, Any]
     """The WSGI environment or the ASGI scope."""
 
@@ -239,7 +239,8 @@ class Django(Adapter):
     def read_body(self, limit: int) -> Union[bytes, List[Field]]:
         request = self._plain
         if request.META.get("wsgi.input_terminated") and not request.META.get("CONTENT_LENGTH"):
-            # Django ignores a body without a length, but later requests compare it.
+            # Django ignores a body without a length. Read it anyway, because retries are compared
+            # with it.
             stream = request.META["wsgi.input"] = WsgiInput(request.META)
             return stream.read_all(limit) or b""
         if hasattr(request, "_body") or not hasattr(request, "_stream"):
@@ -270,7 +271,7 @@ class Django(Adapter):
             return None
         if not getattr(result, "is_rendered", True):
             if hasattr(self.request, "accepted_renderer"):
-                # The REST framework sets these only later.
+                # The REST framework would set these attributes only after the handler has returned.
                 result.accepted_renderer = self.request.accepted_renderer
                 result.accepted_media_type = self.request.accepted_media_type
                 result.renderer_context = self.request.parser_context
@@ -322,7 +323,7 @@ def _peek(file: Any, limit: int) -> bytes:
 
 
 def _overwrite(target: Any, response: Response) -> Any:
-    """Puts a response into one of Django, which has only one value for each header."""
+    """Copies `response` into a Django response, which allows only one value for each header."""
     for name in list(target.headers):
         del target[name]
     for name, _ in response.headers:
@@ -336,8 +337,9 @@ def _overwrite(target: Any, response: Response) -> Any:
 
 
 class ResourceClosers(List[Callable[[], None]]):
-    """Replaces a list in each response of Django. After the last middleware, Django adds
-    `request.close` to it, and nothing else connects a request with its final response."""
+    """Replaces `_resource_closers` in each Django response. After the last middleware, Django
+    appends `request.close` to that list, which is the only link between a request and its final
+    response."""
 
     def __init__(self, response: Any) -> None:
         self._response = weakref.ref(response)
@@ -362,7 +364,7 @@ class RequestCloser:
 class DjangoExchange(Exchange):
     """Records the final response of Django, and ends the attempt when that is closed."""
 
-    # By the context that asgiref has for each request.
+    # The open exchanges, keyed by asgiref's per-request context.
     _of_asgi: ClassVar[MutableMapping[object, DjangoExchange]] = weakref.WeakKeyDictionary()
 
     def __init__(self) -> None:
@@ -480,7 +482,7 @@ class Starlette(Adapter):
         return error.status_code if isinstance(error, HTTPException) else 500
 
     def before_handler(self) -> None:
-        # With this extension the server would read a file itself, and it could not be stored.
+        # Disable `pathsend`: the server would send the file itself, so it could not be stored.
         extensions = dict(self.context.get("extensions") or {})
         if extensions.pop("http.response.pathsend", None) is not None:
             self.context["extensions"] = extensions

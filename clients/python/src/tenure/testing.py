@@ -31,7 +31,7 @@ from ._keys import Key, key_text
 
 __all__ = ["Server", "serve", "tenure_server"]
 
-# These do not say where a client connects.
+# The variables that stay set during a test, because they do not affect where a client connects.
 _KEPT = ("TENURE_BINARY", "TENURE_SERVICE")
 
 
@@ -45,7 +45,7 @@ class Server:
 
     def expire_attempt(self, key: Key) -> None:
         """Ends the running attempt of `once` or of a request, as if its process had died. The next
-        caller gets what `on_death` says.
+        caller is handled according to `on_death`.
 
         The attempt cannot report any more: if its work returns, `once` raises `Fenced`. A second
         attempt is used to fence it, so the next one has the number 3.
@@ -53,7 +53,7 @@ class Server:
         text = key_text(key)
         running = {"all_scopes": True, "state": "running", "limit": 1000}
         for record in self.client.read("idempotency", running)["records"]:
-            # The service has sorted the fields.
+            # Ignore the order of the fields, because the server has sorted them.
             if sorted(record["key"].split(",")) == sorted(text.split(",")):
                 break
         else:
@@ -118,7 +118,7 @@ def _process() -> Iterator[str]:
                     raise Unavailable(f"`{binary} serve --dev` has failed: {log.read()}")
                 yield endpoint
             finally:
-                # A forked child may keep the pipe open.
+                # Closing the pipe is not enough, because a forked child may keep it open.
                 process.terminate()
 
 

@@ -1,10 +1,10 @@
 /// <reference lib="esnext.disposable" preserve="true" />
 // Locks. The holder of a lock can publish a value, and that makes it a leader.
 //
-// A lock is held under a session, with a fencing token. A waiting caller keeps its place in the
+// A lock is held under a session, with a fencing token. A waiting caller keeps its position in the
 // queue however long it takes, and its session is renewed meanwhile. If it stops waiting, it leaves
 // the queue, and a lock that was granted first is released. A release is sent even if the caller's
-// signal is aborted, and repeated until a server answers or the session has ended.
+// signal is aborted, and repeated until a server responds or the session has ended.
 //
 // `check()` only reads the clock, and the lock can be lost between a check and the next effect.
 // Only a check of the token where the effect happens closes that gap.
@@ -18,29 +18,29 @@ import { type Owned, PROCESS, Session, type SessionOptions } from "./session.js"
 import { alive, idle, link } from "./signals.js";
 
 /** The pause between two tries to leave a queue or to release a lock. */
-const AGAIN_MS = 300;
+const RETRY_MS = 300;
 
 export interface LockOptions extends SessionOptions {
   /**
-   * How long to wait while another caller holds it. By default, `lock` does not wait and throws a
-   * `HeldError`, and `leader` waits as long as it takes.
+   * How long to wait while another caller holds the lock. By default, `lock` does not wait and
+   * throws a `HeldError`, and `leader` waits as long as it takes.
    */
   wait?: Wait | undefined;
-  /** What the holder publishes, such as its address. `whoLeads` returns it. */
+  /** What the holder publishes, such as its address. `getLeader` returns it. */
   value?: string | undefined;
-  /** Callers with a higher priority get it first. Default: 0. */
+  /** Callers with a higher priority get the lock first. Default: 0. */
   priority?: number | undefined;
-  /** Ends the wait. Later it only aborts the `signal` of the lock. */
+  /** Cancels the wait. Once the lock is held, this only aborts the lock's own `signal`. */
   signal?: AbortSignal | undefined;
-  /** The session that holds it. By default, each lock has its own. */
+  /** The session that holds the lock. By default, each lock has its own. */
   session?: Session | undefined;
-  /** Shares it with other readers. */
+  /** Shares the lock with other readers. */
   shared?: boolean | undefined;
-  /** Takes this number of permits of a lock that has several. */
+  /** Acquires `take` permits of a lock that has `of` permits in total. */
   permits?: { take: number; of: number } | undefined;
 }
 
-/** Who acquires which lock. */
+/** The lock, session and owner of an acquire call. */
 interface Acquire {
   name: string;
   session: string;
@@ -53,21 +53,24 @@ interface Grant {
 }
 
 /** A lock that this process holds. */
-export class Held implements AsyncDisposable {
+export class LockGuard implements AsyncDisposable {
   readonly name: string;
   /** The fencing token, larger than that of every earlier holder. Send it with what you write. */
   readonly token: number;
-  /** Which permits of the lock, from 0. */
+  /** The indexes of the permits held, starting at 0. */
   readonly slots: readonly number[];
   readonly #calls: Calls;
   readonly #release: Body;
   readonly #isOwnSession: boolean;
   readonly #stop: AbortSignal | undefined;
-  /** Created when it is first used, because a signal and its error are expensive. */
+  /**
+   * The controller behind `signal`. It is created on first use, because a signal and its error are
+   * expensive.
+   */
   #over: AbortController | undefined;
   #unlink: (() => void) | undefined;
   readonly #checkOwned: (owned: readonly Owned[]) => void;
-  /** Why it is over, even if its session lives. */
+  /** Why the lock is no longer held, even if its session is still alive. */
   #ended: string | undefined;
   #isReleased = false;
 
@@ -108,7 +111,7 @@ export class Held implements AsyncDisposable {
 
   /** Whether this process must stop the work. Reads the clock. */
   get isLost(): boolean {
-    return this.#why() !== undefined;
+    return this.#lostReason() !== undefined;
   }
 
   /** Whether a caller with a higher priority waits: release the lock when you can. */
@@ -116,59 +119,63 @@ export class Held implements AsyncDisposable {
     return this.session.shouldYield(this.name);
   }
 
-  /** Throws a `LostError` if it is lost. Reads the clock, so it is right even after a pause. */
+  /**
+   * Throws a `LostError` if the lock is lost. Reads the clock, so it is correct even after a pause.
+   */
   check(): void {
-    const why = this.#why();
-    if (why !== undefined) throw new LostError(`\`${this.name}\``, why);
+    const reason = this.#lostReason();
+    if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
 
-  /** Releases it. Throws a `LostError` if it was lost before: another caller may have held it. */
+  /**
+   * Releases the lock. Throws a `LostError` if it was lost before: another caller may have held it.
+   */
   async release(): Promise<void> {
     if (this.#isReleased) return;
     this.#isReleased = true;
-    const lost = this.#why();
+    const lost = this.#lostReason();
     this.#end(lost ?? "it was released");
     const isStopped = this.#stop?.aborted === true;
     const refusal = await release(this.#calls, this.#release, this.session, this.#isOwnSession, isStopped);
-    const why = lost ?? refusal;
-    if (why !== undefined) throw new LostError(`\`${this.name}\``, why);
+    const reason = lost ?? refusal;
+    if (reason !== undefined) throw new LostError(`\`${this.name}\``, reason);
   }
 
   [Symbol.asyncDispose](): Promise<void> {
     return this.release();
   }
 
-  #why(): string | undefined {
-    return this.#ended ?? this.session.why;
+  #lostReason(): string | undefined {
+    return this.#ended ?? this.session.lostReason;
   }
 
-  #end(why: string): void {
+  #end(reason: string): void {
     this.#unlink?.();
     this.session.holders.delete(this.#checkOwned);
-    this.#ended ??= why;
+    this.#ended ??= reason;
     this.#over?.abort(new LostError(`\`${this.name}\``, this.#ended));
   }
 }
 
-export async function lock(calls: Calls, name: string, options: LockOptions): Promise<Held> {
+export async function lock(calls: Calls, name: string, options: LockOptions): Promise<LockGuard> {
   const { shared, permits, priority, value, signal } = options;
   const waitMs = waitMillis(options.wait);
   const mode = permits ? "PERMITS" : shared ? "SHARED" : "EXCLUSIVE";
-  // Each `Held` is an owner, so two tasks under one session exclude each other.
+  // Each acquire has its own owner id, so two tasks under one session exclude each other.
   const owner_id = `${PROCESS.host}/${PROCESS.pid}/${randomInt(2 ** 32).toString(16)}`;
-  const what = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
+  const fields = { name, owner_id, mode, permits: permits?.take, of: permits?.of, priority, value };
   if (!options.session) {
     // The server refuses this try if others are waiting, so it does not jump the queue.
     try {
-      const change = (session: string) => ({ lock_acquire: { session, ...what } });
-      const { session, answer } = await Session.create<Grant>(calls, options, change);
-      return new Held(calls, { name, owner_id, session: session.id }, answer, session, options);
+      const change = (session: string) => ({ lock_acquire: { session, ...fields } });
+      const { session, response } = await Session.create<Grant>(calls, options, change);
+      return new LockGuard(calls, { name, owner_id, session: session.id }, response, session, options);
     } catch (error) {
       if (waitMs === 0 || !(error instanceof HeldError)) throw error;
     }
   }
   const session = options.session ?? (await Session.create(calls, options)).session;
-  const acquire = { ...what, session: session.id };
+  const acquire = { ...fields, session: session.id };
   const wait = waitMs === Infinity ? { forever: true } : { wait_ms: waitMs };
   const id = calls.waitId();
   const either = new AbortController();
@@ -178,10 +185,11 @@ export async function lock(calls: Calls, name: string, options: LockOptions): Pr
     const body = { ...acquire, ...wait, request: id.meta };
     const grant = await calls.repeat<Grant>("/v1/locks:acquire", body, { signal: either.signal });
     id.close();
-    return new Held(calls, acquire, grant, session, options);
+    return new LockGuard(calls, acquire, grant, session, options);
   } catch (error) {
     const undo = async () => {
-      // The end of its own session also ends the wait, and releases a lock that was granted.
+      // Ending the lock's own session also cancels the wait, and releases the lock if it was
+      // granted.
       if (!options.session) await session.end();
       else if (!(error instanceof RefusedError)) await cancel(calls, acquire, id.meta, session);
     };
@@ -193,7 +201,7 @@ export async function lock(calls: Calls, name: string, options: LockOptions): Pr
 }
 
 /** Runs `work` while a lock is held, and releases it however the work ends. */
-export async function under<T>(held: Held, work: (held: Held) => T | Promise<T>): Promise<T> {
+export async function withLock<T>(held: LockGuard, work: (held: LockGuard) => T | Promise<T>): Promise<T> {
   let result: T;
   try {
     result = await alive(() => work(held));
@@ -219,7 +227,7 @@ async function cancel(calls: Calls, acquire: Acquire, id: object, session: Sessi
       if (error instanceof NotFoundError) missed += 1;
       else if (error instanceof RefusedError && !error.retryable) return;
     }
-    await idle(AGAIN_MS);
+    await idle(RETRY_MS);
   }
 }
 
@@ -228,8 +236,8 @@ function releaseOf({ name, session, owner_id }: Acquire, { token }: Grant): Body
 }
 
 /**
- * Releases a lock, and in the same transaction ends a session that was made for it. Returns why the
- * server refused that, if it did. If the work was stopped, it tries this only briefly.
+ * Releases a lock, and in the same transaction ends a session that was made for it. Returns the
+ * reason if the server refuses the release. If the work was stopped, it tries this only briefly.
  */
 async function release(
   calls: Calls,
@@ -241,7 +249,7 @@ async function release(
   const then = isOwnSession ? [change, { session_end: { id: session.id } }] : [change];
   if (isOwnSession) session.close();
   try {
-    await calls.giveBack("/v1/txn:run", { then }, isStopped);
+    await calls.release("/v1/txn:run", { then }, isStopped);
     return undefined;
   } catch (error) {
     if (isOwnSession) void session.end().catch(() => {});
@@ -253,7 +261,7 @@ async function release(
 
 async function releaseLater(calls: Calls, change: Body, session: Session): Promise<void> {
   while (!session.isLost) {
-    await idle(AGAIN_MS);
+    await idle(RETRY_MS);
     try {
       return await calls.change("/v1/txn:run", { then: [change] });
     } catch (error) {

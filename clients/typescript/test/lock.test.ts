@@ -5,10 +5,10 @@ import http from "node:http";
 import type { AddressInfo } from "node:net";
 import { describe, test } from "node:test";
 
-import { Client, FencedError, type Held, HeldError, InvalidError, LostError } from "tenure-client";
+import { Client, FencedError, type LockGuard, HeldError, InvalidError, LostError } from "tenure-client";
 
 import { LONG, LONG_MS, RENEWAL_MS, skip } from "./patience.js";
-import { block, nowhere, Program, type Role, serve, soon, until, Way } from "./server.js";
+import { block, nowhere, Program, type Role, serve, soon, until, TestProxy } from "./server.js";
 
 const { client, address } = await serve();
 const waiters = async (name: string) => Number((await client.read<any>("locks:get", { name })).lock.waiter_count);
@@ -33,7 +33,7 @@ describe("locks", { concurrency: true }, () => {
     const session = await client.session({ ttl: LONG });
     const first = await client.lock("report", { session });
     await client.put("report", "first", { requireLock: first });
-    // An operator takes it away, and the holder has not detected this yet.
+    // An operator revokes the lock, and the holder has not detected this yet.
     await client.change("locks:force-release", { name: "report", expected_token: first.token, reason: "test" });
     const second = await client.lock("report");
     assert(second.token > first.token);
@@ -51,15 +51,15 @@ describe("locks", { concurrency: true }, () => {
   });
 
   test("a holder that was cut off does not release the lock of the next one", async () => {
-    const way = await Way.to(address);
-    const cut = new Client({ endpoints: way.address });
+    const proxy = await TestProxy.to(address);
+    const cut = new Client({ endpoints: proxy.address });
     const outlived = cut.lock("outlived", { ttl: "2s" }, async (held) => {
-      way.isFrozen = true;
+      proxy.isFrozen = true;
       const next = await client.lock("outlived", { wait: Infinity });
       assert(held.isLost);
       assert(held.signal.aborted);
-      way.isFrozen = false;
-      way.cut();
+      proxy.isFrozen = false;
+      proxy.cut();
       return next;
     });
     await assert.rejects(outlived, LostError);
@@ -81,7 +81,7 @@ describe("locks", { concurrency: true }, () => {
     await session.end();
   });
 
-  test("readers share a lock, and permits have places", async () => {
+  test("readers share a lock, and permits have slots", async () => {
     const readers = await Promise.all([1, 2].map(() => client.lock("shared", { shared: true })));
     await assert.rejects(client.lock("shared"), HeldError);
     await Promise.all(readers.map((reader) => reader.release()));
@@ -96,7 +96,7 @@ describe("locks", { concurrency: true }, () => {
   });
 
   test("a lock is released at the end of its block", async () => {
-    let lock: Held;
+    let lock: LockGuard;
     {
       await using held = await client.lock("block");
       lock = held;
@@ -130,9 +130,9 @@ describe("locks", { concurrency: true }, () => {
     }
   });
 
-  test("a long wait keeps its place if connections break, without a busy loop", async () => {
-    const way = await Way.to(address);
-    const patient = new Client({ endpoints: way.address });
+  test("a long wait keeps its position if connections break, without a busy loop", async () => {
+    const proxy = await TestProxy.to(address);
+    const patient = new Client({ endpoints: proxy.address });
     const first = await client.lock("long");
     const order: string[] = [];
     const began = performance.now();
@@ -141,22 +141,22 @@ describe("locks", { concurrency: true }, () => {
     const behind = client.lock("long", { wait: Infinity }, () => order.push("behind"));
     await until("another one waits behind it", async () => (await waiters("long")) === 2);
     for (let times = 0; times < 4; times++) {
-      const before = way.count("locks:acquire");
-      way.cut();
-      await until("it is repeated", () => way.count("locks:acquire") > before);
+      const before = proxy.count("locks:acquire");
+      proxy.cut();
+      await until("it is repeated", () => proxy.count("locks:acquire") > before);
       assert.equal(await waiters("long"), 2);
     }
     await first.release();
     await Promise.all([waiting, behind]);
     assert.deepEqual(order, ["patient", "behind"]);
     // Each interrupted call is repeated once, and a wait takes a new call every 20 s.
-    const calls = way.count("locks:acquire");
+    const calls = proxy.count("locks:acquire");
     assert(calls <= 5 + (performance.now() - began) / 20_000, `${calls} calls`);
   });
 
   test("a malformed response renews nothing, and does not end the process", async () => {
-    const answers = [{ session_create: { token: "1", ttl_ms: "1000" } }];
-    const odd = http.createServer((_, response) => response.end(JSON.stringify({ header: {}, answers })));
+    const responses = [{ session_create: { token: "1", ttl_ms: "1000" } }];
+    const odd = http.createServer((_, response) => response.end(JSON.stringify({ header: {}, "answers": responses })));
     await new Promise<void>((ready) => odd.listen(0, "127.0.0.1", ready));
     const session = await new Client({ endpoints: `127.0.0.1:${(odd.address() as AddressInfo).port}` }).session();
     await until("it is lost", () => session.isLost);
@@ -170,14 +170,14 @@ describe("leaders", { concurrency: true }, () => {
     const stop = new AbortController();
     const ann = await client.leader("scheduler", { value: "ann:8080", ttl: LONG, signal: stop.signal });
     const bob = client.leader("scheduler", { value: "bob:8080" });
-    assert.deepEqual(await client.whoLeads("scheduler"), { value: "ann:8080", token: ann.token });
-    assert.equal(await client.whoLeads("nothing"), undefined);
+    assert.deepEqual(await client.getLeader("scheduler"), { value: "ann:8080", token: ann.token });
+    assert.equal(await client.getLeader("nothing"), undefined);
     await assert.rejects(client.leader("scheduler", { wait: 0 }), HeldError);
-    // It releases the lock even if its signal is aborted.
+    // The leader releases the lock even if its signal is aborted.
     stop.abort();
     await ann.release();
     assert((await soon("bob leads", bob)).token > ann.token);
-    assert.equal((await client.whoLeads("scheduler"))?.value, "bob:8080");
+    assert.equal((await client.getLeader("scheduler"))?.value, "bob:8080");
     await (await bob).release();
   });
 
@@ -223,10 +223,10 @@ test("a process that is stopped does not wait for a server", async () => {
       stop.addEventListener("abort", end);
       console.log("held");
     }));`;
-  const way = await Way.to(address);
-  const program = start(text, "impatient", way.address);
+  const proxy = await TestProxy.to(address);
+  const program = start(text, "impatient", proxy.address);
   await program.says("held");
-  way.isFrozen = true;
+  proxy.isFrozen = true;
   program.kill("SIGTERM");
   assert.equal(await program.ended, 0, program.out);
 });
@@ -249,11 +249,11 @@ test("after a suspension, the first check detects that the deadline has passed",
 });
 
 test("a lock is renewed while it waits", async () => {
-  const way = await Way.to(address);
+  const proxy = await TestProxy.to(address);
   const first = await client.lock("renewed", { ttl: { ms: 3 * LONG_MS } });
-  const waiting = new Client({ endpoints: way.address }).lock("renewed", { ttl: LONG, wait: "1h" });
+  const waiting = new Client({ endpoints: proxy.address }).lock("renewed", { ttl: LONG, wait: "1h" });
   await until("it waits", () => waiters("renewed"));
-  await way.outlast("sessions:renew");
+  await proxy.outlast("sessions:renew");
   await first.release();
   const held = await waiting;
   held.check();
@@ -261,18 +261,19 @@ test("a lock is renewed while it waits", async () => {
 });
 
 test("renewals do not wait behind other calls", async () => {
-  const way = await Way.to(address);
-  const busy = new Client({ endpoints: way.address, timeout: "5m" });
+  const proxy = await TestProxy.to(address);
+  const busy = new Client({ endpoints: proxy.address, timeout: "5m" });
   const held = await busy.lock("busy", { ttl: LONG });
-  // These get no response, and so keep their connections. Calls without a wait have 64.
-  way.drops = (request) => /watch:poll|locks:acquire/.test(request);
+  // These calls get no response, so they occupy their connections. Calls without a wait have a pool
+  // of 64.
+  proxy.drops = (request) => /watch:poll|locks:acquire/.test(request);
   const stop = new AbortController();
   const { signal } = stop;
   const polls = Array.from({ length: 70 }, () => busy.read("watch:poll", { key: "none" }, { signal }));
   const waits = Array.from({ length: 30 }, () => busy.lock("busy", { wait: Infinity, signal, session: held.session }));
   const settled = Promise.allSettled([...polls, ...waits]);
-  await until("they are sent", () => way.count("watch:poll") >= 64 && way.count("locks:acquire") >= 30);
-  await way.outlast("sessions:renew");
+  await until("they are sent", () => proxy.count("watch:poll") >= 64 && proxy.count("locks:acquire") >= 30);
+  await proxy.outlast("sessions:renew");
   held.check();
   stop.abort(new Error("enough"));
   await settled;
@@ -280,28 +281,28 @@ test("renewals do not wait behind other calls", async () => {
 });
 
 /** Makes the next renewal due, and drops all later ones. */
-function renewOnce(way: Way): void {
+function renewOnce(proxy: TestProxy): void {
   let renewals = 0;
-  way.drops = (request) => request.includes("sessions:renew") && ++renewals > 1;
+  proxy.drops = (request) => request.includes("sessions:renew") && ++renewals > 1;
   skip(RENEWAL_MS);
 }
 
 test("a session that an operator ends is lost with the next renewal", async () => {
-  const way = await Way.to(address);
-  const held = await new Client({ endpoints: way.address }).lock("ended", { ttl: LONG });
+  const proxy = await TestProxy.to(address);
+  const held = await new Client({ endpoints: proxy.address }).lock("ended", { ttl: LONG });
   await client.change("sessions:end", { id: held.session.id });
-  renewOnce(way);
+  renewOnce(proxy);
   await until("it is lost", () => held.isLost);
   assert.throws(() => held.check(), LostError);
   await assert.rejects(held.release(), LostError);
 });
 
 test("a lock that an operator takes away is lost with the next renewal, but its session is not", async () => {
-  const way = await Way.to(address);
-  const holder = new Client({ endpoints: way.address });
+  const proxy = await TestProxy.to(address);
+  const holder = new Client({ endpoints: proxy.address });
   const session = await holder.session({ ttl: LONG });
   const ours = (name: string, options = {}) => holder.lock(name, { ...options, session });
-  const force = ({ name, token }: Held) =>
+  const force = ({ name, token }: LockGuard) =>
     client.change("locks:force-release", { name, expected_token: token, reason: "test" });
   // Two readers under one session have different tokens.
   const kept = [await ours("kept"), await ours("read", { shared: true }), await ours("read", { shared: true })];
@@ -311,7 +312,7 @@ test("a lock that an operator takes away is lost with the next renewal, but its 
   const again = await ours("forced");
   const working = client.lock("working", { ttl: LONG }, async (held) => {
     await force(held);
-    renewOnce(way);
+    renewOnce(proxy);
     await until("it is aborted", () => held.signal.aborted);
   });
   await assert.rejects(working, LostError);
