@@ -18,6 +18,7 @@ import (
 	"github.com/google/uuid"
 
 	"tenure.dev/tests/launch"
+	"tenure.dev/tests/proxy"
 )
 
 // starting limits how many scenarios start their processes at once. Startup takes most of a
@@ -36,7 +37,7 @@ type stage struct {
 	directory string
 	client    client
 	cluster   *cluster
-	proxies   []*proxy
+	proxies   []*proxy.Proxy
 	scheme    string // the URL scheme of the addresses that the client gets
 	driver    *driver
 	// The limit of every wait.
@@ -75,12 +76,12 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 	}
 	for i := range max(s.Proxies, s.Members, 1) {
 		member := st.cluster.members[i%len(st.cluster.members)]
-		proxy, err := newProxy(fmt.Sprint("127.0.0.1:", launch.Reserve()), member.Addr())
+		p, err := proxy.Start(member.Addr())
 		if err != nil {
 			return err
 		}
-		defer proxy.close()
-		st.proxies = append(st.proxies, proxy)
+		defer p.Close()
+		st.proxies = append(st.proxies, p)
 	}
 	defer func() {
 		if st.driver != nil {
@@ -109,10 +110,10 @@ func play(binary string, client client, s scenario, patience time.Duration) erro
 func (st *stage) do(s *step) error {
 	switch {
 	case s.Net != "":
-		for i, proxy := range st.proxies {
+		for i, p := range st.proxies {
 			// The proxy of a killed member stays closed.
 			if (s.Proxy == nil || *s.Proxy == i) && st.cluster.members[i%len(st.cluster.members)].Alive() {
-				if err := proxy.set(s.Net); err != nil {
+				if err := setNetwork(p, s.Net); err != nil {
 					return err
 				}
 			}
@@ -139,8 +140,8 @@ func (st *stage) drive(verb string) (err error) {
 	switch verb {
 	case "start":
 		var endpoints []string
-		for _, proxy := range st.proxies {
-			endpoints = append(endpoints, st.scheme+proxy.address)
+		for _, p := range st.proxies {
+			endpoints = append(endpoints, st.scheme+p.Addr())
 		}
 		if st.driver, err = startDriver(st.client, endpoints); err != nil {
 			return err
@@ -173,17 +174,17 @@ func (st *stage) member(s *step) error {
 	if s.As != "" {
 		st.results[s.As] = json.Number(strconv.Itoa(i))
 	}
-	for d, proxy := range st.proxies {
+	for d, p := range st.proxies {
 		if d%len(st.cluster.members) == i && verb == "kill" {
-			proxy.close()
+			p.Close()
 		}
 	}
 	if err := st.cluster.do(verb, i); err != nil {
 		return err
 	}
-	for d, proxy := range st.proxies {
+	for d, p := range st.proxies {
 		if d%len(st.cluster.members) == i && verb == "start" {
-			if err := proxy.open(); err != nil {
+			if err := p.Listen(); err != nil {
 				return err
 			}
 		}

@@ -43,7 +43,7 @@ type step struct {
 	Call   string `json:"call"`   // a call of the client under test
 	Ask    string `json:"ask"`    // METHOD /path of the HTTP API, sent directly to a member
 	Await  string `json:"await"`  // waits for a call that was started with `later`
-	Net    string `json:"net"`    // the network between client and members, see proxy.set
+	Net    string `json:"net"`    // the network between client and members, see setNetwork
 	Driver string `json:"driver"` // freeze, continue, kill or start
 	Member string `json:"member"` // kill, freeze, continue, start or split, and a number or `leader`
 	Cut    string `json:"cut"`    // truncate this file to `bytes`

@@ -108,12 +108,12 @@ func TestMutexIsOwnerFences(t *testing.T) {
 
 func TestMutexIsFreedByDeath(t *testing.T) {
 	client, prefix, ctx := start(t)
-	p, begun := newProxy(t), time.Now()
-	dying := must[*concurrency.Session](t)(concurrency.NewSession(connect(t, p.addr()), concurrency.WithTTL(shortTTL)))
+	p, begun := startProxy(t), time.Now()
+	dying := must[*concurrency.Session](t)(concurrency.NewSession(connect(t, p.Addr()), concurrency.WithTTL(shortTTL)))
 	if err := concurrency.NewMutex(dying, prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)
 	}
-	p.hold()
+	holdTraffic(p)
 	held := time.Now()
 	if err := concurrency.NewMutex(session(t, client, 30), prefix+"m").Lock(ctx); err != nil {
 		t.Fatal(err)

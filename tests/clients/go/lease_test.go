@@ -80,8 +80,8 @@ func TestLeaseTimeToLiveWithKeys(t *testing.T) {
 
 func TestLeaseSurvivesReconnect(t *testing.T) {
 	client, prefix, ctx := start(t)
-	p := newProxy(t)
-	holder := connect(t, p.addr())
+	p := startProxy(t)
+	holder := connect(t, p.Addr())
 	lease := must[*clientv3.LeaseGrantResponse](t)(holder.Grant(ctx, 9))
 	put(t, ctx, holder, prefix+"k", "v", clientv3.WithLease(lease.ID))
 	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(holder.KeepAlive(ctx, lease.ID))
@@ -91,7 +91,7 @@ func TestLeaseSurvivesReconnect(t *testing.T) {
 			if !open {
 				t.Fatal("the client has given up the lease")
 			}
-			p.cut()
+			p.ResetConnections()
 		case <-expired:
 			expired = nil
 		}
@@ -104,13 +104,13 @@ func TestLeaseSurvivesReconnect(t *testing.T) {
 // If the network of a holder is dead, but its connection is still open, it loses its lease in time.
 func TestLeaseOfHalfOpenConnectionExpires(t *testing.T) {
 	client, prefix, ctx := start(t)
-	p := newProxy(t)
-	holder := connect(t, p.addr())
+	p := startProxy(t)
+	holder := connect(t, p.Addr())
 	lease := must[*clientv3.LeaseGrantResponse](t)(holder.Grant(ctx, shortTTL))
 	put(t, ctx, holder, prefix+"k", "v", clientv3.WithLease(lease.ID))
 	alive := must[<-chan *clientv3.LeaseKeepAliveResponse](t)(holder.KeepAlive(ctx, lease.ID))
 	<-alive
-	p.hold()
+	holdTraffic(p)
 	held := time.Now()
 	for value(t, ctx, client, prefix+"k") == "v" {
 		if time.Since(held) > launch.Limit((shortTTL+6)*time.Second) {

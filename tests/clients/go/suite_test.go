@@ -11,11 +11,9 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"strings"
-	"sync"
 	"testing"
 
 	"go.etcd.io/etcd/client/pkg/v3/transport"
@@ -24,6 +22,7 @@ import (
 	"google.golang.org/grpc"
 
 	"tenure.dev/tests/launch"
+	"tenure.dev/tests/proxy"
 )
 
 var (
@@ -182,96 +181,13 @@ func collect(t *testing.T, ctx context.Context, watch clientv3.WatchChan, count 
 	return events
 }
 
-// proxy forwards TCP to the server. It can close all connections, or hold back all data like a dead
-// network.
-type proxy struct {
-	listener net.Listener
-	mu       sync.Mutex
-	conns    []net.Conn
-	held     bool
-	freed    chan struct{}
-	accepted int
-}
-
-func newProxy(t *testing.T) *proxy {
+// startProxy returns a proxy to the server, which is closed at the end of the test.
+func startProxy(t *testing.T) *proxy.Proxy {
 	t.Helper()
-	listener := must[net.Listener](t)(net.Listen("tcp", "127.0.0.1:0"))
-	p := &proxy{listener: listener, freed: make(chan struct{})}
-	close(p.freed)
-	go p.serve()
-	t.Cleanup(func() {
-		listener.Close()
-		p.release()
-		p.cut()
-	})
+	p := must[*proxy.Proxy](t)(proxy.Start(serverAddr))
+	t.Cleanup(p.Close)
 	return p
 }
 
-func (p *proxy) addr() string { return p.listener.Addr().String() }
-
-func (p *proxy) serve() {
-	for {
-		client, err := p.listener.Accept()
-		if err != nil {
-			return
-		}
-		server, err := net.Dial("tcp", serverAddr)
-		if err != nil {
-			client.Close()
-			continue
-		}
-		p.mu.Lock()
-		p.accepted++
-		p.conns = append(p.conns, client, server)
-		p.mu.Unlock()
-		go p.pump(client, server)
-		go p.pump(server, client)
-	}
-}
-
-func (p *proxy) pump(from, to net.Conn) {
-	buffer := make([]byte, 32<<10)
-	for {
-		n, err := from.Read(buffer)
-		if err != nil {
-			to.Close()
-			return
-		}
-		p.mu.Lock()
-		freed := p.freed
-		p.mu.Unlock()
-		<-freed
-		if _, err := to.Write(buffer[:n]); err != nil {
-			from.Close()
-			return
-		}
-	}
-}
-
-// cut closes all connections. New ones are accepted.
-func (p *proxy) cut() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	for _, conn := range p.conns {
-		conn.Close()
-	}
-	p.conns = nil
-}
-
-// hold blocks all data in both directions, without closing a connection.
-func (p *proxy) hold() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if !p.held {
-		p.held, p.freed = true, make(chan struct{})
-	}
-}
-
-func (p *proxy) release() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.held {
-		p.held = false
-		close(p.freed)
-	}
-}
+// holdTraffic blocks both directions like a dead network, without closing a connection.
+func holdTraffic(p *proxy.Proxy) { p.Set(proxy.Faults{Hold: true}, proxy.Faults{Hold: true}) }

@@ -66,8 +66,8 @@ func TestWatchFilters(t *testing.T) {
 
 func TestWatchResumesAfterReconnect(t *testing.T) {
 	client, prefix, ctx := start(t)
-	p := newProxy(t)
-	watching := connect(t, p.addr())
+	p := startProxy(t)
+	watching := connect(t, p.Addr())
 	first := put(t, ctx, client, prefix+"k", "first")
 	watch := watching.Watch(ctx, prefix+"k", clientv3.WithRev(first))
 	collect(t, ctx, watch, 1)
@@ -75,7 +75,7 @@ func TestWatchResumesAfterReconnect(t *testing.T) {
 	go func() {
 		for i := range count {
 			if i%60 == 30 {
-				p.cut()
+				p.ResetConnections()
 			}
 			if _, err := client.Put(ctx, prefix+"k", fmt.Sprint(i)); err != nil {
 				return // the check of the event count reports this failure
@@ -87,7 +87,7 @@ func TestWatchResumesAfterReconnect(t *testing.T) {
 			t.Fatalf("event %d has the value %s: an event was lost or repeated after a reconnect", i, event.Kv.Value)
 		}
 	}
-	if p.accepted < 2 {
+	if p.Accepted() < 2 {
 		t.Fatal("the client never reconnected: nothing was tested")
 	}
 }

@@ -10,7 +10,6 @@ import (
 	"crypto/x509/pkix"
 	"errors"
 	"fmt"
-	"net"
 	"net/http"
 	"path/filepath"
 	"strings"
@@ -21,6 +20,7 @@ import (
 	"go.uber.org/zap"
 
 	"tenure.dev/tests/launch"
+	"tenure.dev/tests/proxy"
 )
 
 // User may do everything when access control is on.
@@ -42,14 +42,15 @@ type Options struct {
 	Port int
 	// Kills: the suite kills and restarts members, which must then keep their addresses.
 	Kills bool
-	// Lag is the longest delay of a message between members.
+	// Lag is the longest delay of a message between members. Without it, a member rarely falls
+	// behind, so bugs that depend on replication lag rarely show.
 	Lag time.Duration
 }
 
 // Cluster contains the members that were started.
 type Cluster struct {
 	members launch.Cluster
-	relays  []net.Listener
+	proxies []*proxy.Proxy
 	users   bool
 	files   *files // nil without TLS
 	tls     *tls.Config
@@ -90,11 +91,13 @@ func Start(o Options) (*Cluster, error) {
 			m.Port = launch.Reserve()
 		}
 		if o.Lag > 0 {
-			relay, err := lagging(m.Peer, o.Lag)
+			p, err := proxy.Start(fmt.Sprintf("%s:%d", m.IP, m.Peer))
 			if err != nil {
+				c.Close()
 				return nil, err
 			}
-			c.relays, m.Advertised = append(c.relays, relay), relay.Addr().(*net.TCPAddr).Port
+			p.Set(proxy.Faults{Jitter: o.Lag}, proxy.Faults{Jitter: o.Lag})
+			c.proxies, m.Advertised = append(c.proxies, p), p.Port
 		}
 	}
 	c.members[0].Port = cmp.Or(o.Port, c.members[0].Port)
@@ -201,8 +204,8 @@ func (c *Cluster) Restart(i int) error { return c.members[i].Spawn() }
 // Close ends all members.
 func (c *Cluster) Close() {
 	c.members.Kill()
-	for _, relay := range c.relays {
-		relay.Close()
+	for _, p := range c.proxies {
+		p.Close()
 	}
 }
 

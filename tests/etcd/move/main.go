@@ -14,7 +14,6 @@ import (
 	"flag"
 	"fmt"
 	"io"
-	"net"
 	"net/http"
 	"os"
 	"os/exec"
@@ -32,6 +31,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"tenure.dev/tests/launch"
+	"tenure.dev/tests/proxy"
 )
 
 var (
@@ -364,15 +364,16 @@ func cut(dir string) error {
 	if err != nil {
 		return err
 	}
-	near, err := throttled(theirs.Addr(), whole.Size()*9/10)
+	p, err := proxy.Start(theirs.Addr())
 	if err != nil {
 		return err
 	}
-	defer near.Close()
+	defer p.Close()
+	p.Set(proxy.Faults{}, proxy.Faults{MaxBytes: whole.Size() * 9 / 10})
 	short, copied := filepath.Join(dir, "short"), filepath.Join(dir, "copy")
 	for _, args := range [][]string{
-		{"--endpoints", near.Addr().String(), "snapshot", "save", "--format", "etcd", short},
-		{"migrate", "from-etcd", near.Addr().String(), "--data-dir", copied, "--name", "n0"},
+		{"--endpoints", p.Addr(), "snapshot", "save", "--format", "etcd", short},
+		{"migrate", "from-etcd", p.Addr(), "--data-dir", copied, "--name", "n0"},
 	} {
 		if said, err := command(tenure, args...); err == nil {
 			return fmt.Errorf("%v succeeds: %s", args, said)
@@ -384,33 +385,6 @@ func cut(dir string) error {
 		return fmt.Errorf("files are left: %v %v", left, entries)
 	}
 	return nil
-}
-
-// throttled forwards connections, and closes each one after `limit` bytes.
-func throttled(to string, limit int64) (net.Listener, error) {
-	listener, err := net.Listen("tcp", "127.0.0.1:0")
-	if err != nil {
-		return nil, err
-	}
-	go func() {
-		for {
-			near, err := listener.Accept()
-			if err != nil {
-				return
-			}
-			go func() {
-				defer near.Close()
-				far, err := net.Dial("tcp", to)
-				if err != nil {
-					return
-				}
-				defer far.Close()
-				go func() { _, _ = io.Copy(far, near) }()
-				_, _ = io.CopyN(near, far, limit)
-			}()
-		}
-	}()
-	return listener, nil
 }
 
 func unhashed(dir string) error {
